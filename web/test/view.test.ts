@@ -105,9 +105,9 @@ describe('the cluster health summary', () => {
   it.each([
     ['3 nodes and 2 groups are healthy', 'good', cluster()],
     ['n2 is not responding', 'warn', cluster({ findings: [down('n2')] })],
-    ['stalled; n2 is not responding', 'bad', cluster({ findings: [down('n2'), finding('log_stalled', 'stalled', { group: 1 })] })],
+    ['2 of 4 shards served; stalled; n2 is not responding', 'bad', cluster({ findings: [down('n2'), finding('log_stalled', 'stalled', { group: 1 })] })],
     [
-      'start n2; 0; 1; 2; 3; 4; 2 more',
+      '0 of 4 shards served; start n2; 0; 1; 2; 3; 4',
       'bad',
       cluster({ findings: [...[0, 1, 2, 3, 4, 5, 6].map((gid) => finding('no_leader', `${gid}`, { group: gid })), finding('no_leader', 'start n2')] }),
     ],
@@ -117,7 +117,7 @@ describe('the cluster health summary', () => {
       cluster({ shards: [{ shard: 0, owner: 2, phase: 'moving', holders: [held(1, 'moving')] }] }),
     ],
   ])('%s', (text, tone, now) => {
-    expect(standing(now)).toEqual({ tone, text })
+    expect(standing(now)).toMatchObject({ tone, text })
   })
 })
 

@@ -1,6 +1,8 @@
 // The event log, deduplicated across reconnections and node restarts.
 
 import type { EventDocument } from './documents'
+import { ranges } from './format'
+import { withControllerName } from './view'
 
 export const EVENTS_MAX = 1000
 
@@ -36,9 +38,10 @@ export function weightOf(event: EventDocument): Weight {
   return event.is === 'failed' || event.is === 'stalled' || event.is === 'abandoned' ? 'warn' : 'plain'
 }
 
-/** Returns the text of an event without a leading label that repeats its kind. */
-export function textOf({ kind, text }: EventDocument): string {
-  return text.startsWith(`${kind}: `) ? text.slice(kind.length + 2) : text
+/** Returns the text of an event with the shards that it concerns, and without a leading label that repeats its kind. */
+export function textOf({ kind, text, shards = [] }: EventDocument): string {
+  const words = withControllerName(text.startsWith(`${kind}: `) ? text.slice(kind.length + 2) : text)
+  return shards.length === 0 ? words : `${words} (${shards.length === 1 ? 'shard' : 'shards'} ${ranges(shards.toSorted((a, b) => a - b))})`
 }
 
 export const KINDS: Record<string, string> = {
@@ -64,11 +67,22 @@ export const FILTERS: Record<string, readonly string[]> = {
   Rebalancing: ['rebalancing'],
 }
 
-/** Returns the events that match the filters (all, if none is selected) and contain `words`, newest first. */
-export function filtered(events: readonly EventDocument[], filters: ReadonlySet<string>, words: string) {
+/** Returns the events that match the filters (all, if none is selected) and every search term, newest first. */
+export function filtered(events: readonly EventDocument[], filters: ReadonlySet<string>, search: string) {
   const kinds = new Set([...filters].flatMap((name) => FILTERS[name] ?? []))
-  const wanted = words.trim().toLowerCase()
-  return events
-    .filter((event) => (kinds.size === 0 || kinds.has(event.kind)) && event.text.toLowerCase().includes(wanted))
-    .reverse()
+  const terms = search.toLowerCase().replace(/\s+/g, ' ').match(/\b(?:shard|group|term|configuration) \d+|\S+/g) ?? []
+  return events.filter((event) => (kinds.size === 0 || kinds.has(event.kind)) && terms.every((term) => hasTerm(searchedText(event), term))).reverse()
+}
+
+/** Returns every name under which an event is found: its text, its labels, and each shard and group on its own. */
+function searchedText(event: EventDocument): string {
+  const gids = event.text.match(/\bgroups [\d, ]+/g)?.join(' ').match(/\d+/g) ?? []
+  const filters = Object.keys(FILTERS).filter((name) => FILTERS[name]!.includes(event.kind))
+  const numbered = [...gids.map((gid) => `group ${gid}`), ...(event.shards ?? []).map((shard) => `shard ${shard}`)]
+  return [textOf(event), event.text, KINDS[event.kind], ...filters, ...numbered].join('\n').toLowerCase()
+}
+
+/** A term that ends in a number matches only that number, so that `shard 4` does not find shard 43. */
+function hasTerm(text: string, term: string): boolean {
+  return text.split(term).slice(1).some((rest) => !(/\d$/.test(term) && /^\d/.test(rest)))
 }

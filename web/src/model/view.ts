@@ -31,7 +31,7 @@ export function findingBadges(node: NodeDocument, findings: readonly Finding[]):
   return Object.entries({ node_starting: node.state, ...NODE_LABELS }).flatMap(([kind, text]): Badge[] => {
     const own = findings.filter((one) => one.node === node.node && one.kind === kind)
     if (own[0] === undefined) return []
-    return [{ tone: own.some((one) => one.severity === 'error') ? 'bad' : 'warn', text, more: own[0].text }]
+    return [{ tone: own.some((one) => one.severity === 'error') ? 'bad' : 'warn', text, more: withControllerName(own[0].text) }]
   })
 }
 
@@ -79,12 +79,12 @@ const FINDINGS_SHOWN = 6
 export function groupBadge(group: GroupDocument, findings: readonly Finding[]): Badge {
   const own = findings.filter((one) => one.group === group.gid || (one.kind === 'node_down' && group.voters.includes(one.node)))
   const outage = own.find((one) => one.kind in UNAVAILABLE)
-  if (outage) return { tone: 'bad', text: UNAVAILABLE[outage.kind]!, more: group.needs ?? outage.text }
+  if (outage) return { tone: 'bad', text: UNAVAILABLE[outage.kind]!, more: withControllerName(group.needs ?? outage.text) }
   const without = group.voters.filter((name) => own.some((one) => one.node === name && one.severity === 'error'))
   if (without.length === 0) {
     if (own[0] === undefined) return { tone: 'good', text: 'healthy' }
     if (own[0].kind === 'membership_change') return { tone: 'warn', text: 'changing membership' }
-    return { tone: 'warn', text: 'degraded', more: own[0].text }
+    return { tone: 'warn', text: 'degraded', more: withControllerName(own[0].text) }
   }
   const spare = Math.ceil(group.voters.length / 2) - 1 - without.length
   return {
@@ -96,6 +96,15 @@ export function groupBadge(group: GroupDocument, findings: readonly Finding[]): 
 
 export function groupName(gid: number): string {
   return gid === 0 ? 'Controller' : `Group ${gid}`
+}
+
+/**
+ * Calls group 0 the controller in a node's message, as the tables do. Commands in the message stay as they are.
+ *
+ * The nodes cannot reword it themselves, because the text of an event identifies it in stored logs and across releases.
+ */
+export function withControllerName(text: string): string {
+  return text.replace(/(`[^`]*`)|(?:the controller \(group 0\)|the controller's group|(?<![\w-])group 0\b)/g, (_, command?: string) => command ?? 'the controller')
 }
 
 /** Returns the CSS class for a group's color. The 10 colors repeat. */
@@ -110,18 +119,28 @@ export function shardsByGroup(now: ClusterDocument): Map<number | null, number[]
   return found
 }
 
-/** Summarizes cluster health in one line, with the most severe problems first. */
-export function standing(now: ClusterDocument): Badge {
+/** Counts the shards that serve clients, by the rule of `shardkv status`. */
+export function shardsServed(now: ClusterDocument): number {
+  // A group that lacks some of its shards still serves the others.
+  const failing = new Set((now.findings ?? []).filter((one) => one.kind in UNAVAILABLE && one.kind !== 'not_served').map((one) => one.group))
+  return now.shards.filter(({ holders }) => holders.some(({ gid, phase }) => ['serving', 'moving'].includes(phase) && !failing.has(gid))).length
+}
+
+/** Summarizes cluster health in one line, with the most severe problems first. `rest` holds the problems that do not fit. */
+export function standing(now: ClusterDocument): { tone: Tone; text: string; rest?: string[] } {
   const findings = (now.findings ?? []).filter((one) => one.kind !== 'membership_change')
   const outages = findings.filter((one) => one.kind in UNAVAILABLE)
   // The sentence that says how to end an outage has no group, and must not be cut off.
   const ordered = [...outages.filter((one) => one.group === null), ...outages, ...findings.filter((one) => one.severity === 'error'), ...findings]
-  const said = [...new Set(ordered.map((one) => one.text))]
-  if (said.length > FINDINGS_SHOWN) said.splice(FINDINGS_SHOWN, Infinity, `${said.length - FINDINGS_SHOWN} more`)
+  const said = [...new Set(ordered.map((one) => withControllerName(one.text)))]
+  const rest = said.splice(FINDINGS_SHOWN)
+  const served = shardsServed(now)
+  if (outages.length > 0 && served < now.shards.length) said.unshift(`${served} of ${plural(now.shards.length, 'shard')} served`)
   // An older controller leader does not tell repairs from rebalancing, which `rebalancing.ts` describes.
-  const healing = now.activity?.repairs.map((step) => `repair: ${step}`) ?? (now.healing ?? []).map((step) => `planned: ${step}`)
+  const steps = now.activity?.repairs.map((step) => `repair: ${step}`) ?? (now.healing ?? []).map((step) => `planned: ${step}`)
+  const healing = steps.map(withControllerName)
   if (said.length > 0) {
-    return { tone: outages.length > 0 ? 'bad' : 'warn', text: [...said, ...healing].join('; ') }
+    return { tone: outages.length > 0 ? 'bad' : 'warn', text: [...said, ...healing].join('; '), ...(rest.length > 0 && { rest }) }
   }
   const moving = now.shards.filter((shard) => shard.phase === 'moving').length
   const stores = now.groups.filter((group) => group.role === 'store').length
@@ -140,7 +159,7 @@ export function peakLabels(balance: BalanceDocument): string[] {
 
 /** Returns sentences that say what rebalancing does next, or why it does nothing. */
 export function balanceNotes(balance: BalanceDocument): string[] {
-  return balance.notes.length > 0 ? balance.notes : ['rebalancing has nothing to do']
+  return balance.notes.length > 0 ? balance.notes.map(withControllerName) : ['rebalancing has nothing to do']
 }
 
 /** Returns the web UI URLs of the other nodes whose addresses are known. */

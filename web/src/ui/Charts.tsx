@@ -85,7 +85,7 @@ function Chart({ what, series, format, least }: ChartProps) {
               <svg viewBox="0 0 18 6" width="18" height="6">
                 <line x1="1" y1="3" x2="17" y2="3" strokeWidth="2" stroke={`var(${each.colour})`} strokeDasharray={each.dash?.join(' ')} />
               </svg>
-              {each.name} <b>{format(shown?.[each.field] ?? null)}</b>
+              {each.name}: <b>{format(shown?.[each.field] ?? null)}</b>
             </li>
           ))}
         </ul>
@@ -119,7 +119,7 @@ function options(
   return {
     width: place.clientWidth,
     height: HEIGHT,
-    padding: [8, 14, 0, 0],
+    padding: [8, 28, 0, 0], // half of a time label fits to the right of the last tick
     legend: { show: false },
     cursor: { y: false, points: { size: 6 }, drag: { x: false, y: false } },
     scales: {

@@ -1,4 +1,6 @@
-import { count, milliseconds, rate } from '../model/format'
+import type { ClusterDocument } from '../model/documents'
+import { count, milliseconds, NONE, rate } from '../model/format'
+import { shardsServed } from '../model/view'
 import { useKnown } from './store'
 
 /** Shows the cluster's headline metrics. */
@@ -13,7 +15,7 @@ export function Figures() {
     ['Read p99', milliseconds(rates.read_ms.p99), `(p50 ${milliseconds(rates.read_ms.p50)})`],
     ['Write p99', milliseconds(rates.write_ms.p99), `(p50 ${milliseconds(rates.write_ms.p50)})`],
     ['Rejected', known ? rate(rates.rejected_per_second) : '–', 'per second'],
-    ['Shards', count(now.config.shards), moving > 0 ? `(${moving} migrating)` : `in configuration ${now.config.number}`],
+    ['Shards', ...shardFigure(now, moving)],
   ]
   return (
     <dl className="figures">
@@ -27,4 +29,12 @@ export function Figures() {
       ))}
     </dl>
   )
+}
+
+function shardFigure(now: ClusterDocument, moving: number): [value: string, more: string] {
+  const { shards, number } = now.config
+  if (shards === 0) return [NONE, 'configuration unknown'] // the node has not reached the controller since it started
+  const served = shardsServed(now)
+  if (served < shards) return [`${count(served)} of ${count(shards)}`, 'served']
+  return [count(shards), moving > 0 ? `(${moving} migrating)` : `in configuration ${number}`]
 }
