@@ -42,7 +42,13 @@ it('finds records, keeps the query in the address, and opens a row', async () =>
   await shot(page, 'records')
   await sound(page)
   await page.getByRole('button', { name: 'Next' }).click()
+  await page.reload()
   await page.getByText('Page 2, 10 records').waitFor()
+
+  await page.getByLabel('Condition').fill('tier=free')
+  await page.getByRole('button', { name: 'Count' }).click()
+  await page.getByText('6 records in total').waitFor()
+  await page.getByText('Page 1, 6 records').waitFor()
 
   await find('Condition', 'name=User 1')
   await page.getByRole('alert').filter({ hasText: '(tier, id)' }).waitFor()

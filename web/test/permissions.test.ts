@@ -1,6 +1,7 @@
 import { expect, it } from 'vitest'
 import { bytesOf } from '../src/model/bytes'
-import { mayWrite, narrowed, readablePrefixes } from '../src/model/permissions'
+import { mayDelete, mayWrite, narrowed, readablePrefixes } from '../src/model/permissions'
+import { EVERYTHING } from '../src/model/selection'
 
 it.each([
   [true, [], [], ['']],
@@ -18,4 +19,15 @@ it.each([['', 'cart/'], ['w', 'web/'], ['web/a', 'web/a'], ['other/', 'other/']]
 
 it.each([['cart/7', true], ['motd', true], ['motd2', false], ['web/a', false]])('knows whether %j may be written', (key, expected) => {
   expect(mayWrite({ name: 'ada', operate: false, read: ['web/'], write: ['cart/'], read_keys: [], write_keys: ['motd'] }, bytesOf(key))).toBe(expected)
+})
+
+it.each([
+  [{ prefix: 'cart/' }, true],
+  [{ prefix: 'cart' }, false],
+  [{ prefix: 'motd' }, false],
+  [{ start: 'cart/1', end: 'cart0' }, true],
+  [{ start: 'cart/1' }, false],
+])('knows whether %j may be deleted', (selection, expected) => {
+  const user = { name: 'ada', operate: false, read: [''], write: ['cart/'], read_keys: [], write_keys: ['motd'] }
+  expect(mayDelete(user, { ...EVERYTHING, ...selection })).toBe(expected)
 })

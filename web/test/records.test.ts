@@ -1,7 +1,7 @@
 import { describe, expect, it } from 'vitest'
 import { bytesOf } from '../src/model/bytes'
-import { fragmentOf, type Open, openOf, queryOf, viewOf } from '../src/model/places'
-import { cellOf, everyRecord, pageOf, requestOf } from '../src/model/records'
+import { hrefOf, type Open, placeOf } from '../src/model/places'
+import { cellOf, everyRecord, pageOf, queryOf, queryParameters, requestOf } from '../src/model/records'
 
 const QUERY = { prefix: 'a\\xff/?records=', where: ['due__gt=12:00+02:00', 'name=A & B#?records='], order: '-due', columns: 'a,b.c' }
 
@@ -11,13 +11,13 @@ function cell(record: string, column: string) {
 
 describe('a query for records', () => {
   it.each<Open>([{ kind: 'nothing' }, { kind: 'key', key: bytesOf('a?records=b') }])('shares the URL with %s', (open) => {
-    const fragment = fragmentOf(open, QUERY)
-    expect([viewOf(fragment), openOf(fragment), queryOf(fragment)]).toEqual(['keys', open, QUERY])
-    expect(queryOf(fragmentOf(open))).toBeNull()
+    const place = placeOf(hrefOf('keys', { open, parameters: queryParameters(QUERY) }))
+    expect([place.view, place.open, queryOf(place.parameters)]).toEqual(['keys', open, QUERY])
+    expect(queryOf(placeOf(hrefOf('keys', { open })).parameters)).toBeNull()
   })
 
   it('takes an invalid escape in the URL literally', () => {
-    expect(queryOf('#/keys?records=a\\')).toEqual(everyRecord('a\\\\'))
+    expect(queryOf(placeOf('#/keys?records=a\\').parameters)).toEqual(everyRecord('a\\\\'))
   })
 
   it('is sent without its empty fields', () => {

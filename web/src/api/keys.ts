@@ -4,7 +4,8 @@ import { bytesOf, fromBase64, keyPath, percentEncoded } from '../model/bytes'
 import { countQuery, listQuery, type Selection } from '../model/selection'
 import { ask, Refused } from './http'
 
-export const PAGE_KEYS = 50
+const PAGE_KEYS = 50
+const PAGE_TIMEOUT_MS = 30_000
 export const COUNT_TIMEOUT_MS = 120_000
 export const OCTETS = 'application/octet-stream'
 
@@ -13,9 +14,20 @@ export type Page = { rows: Listed[]; token: string | null }
 
 type Row = { key?: string; key_base64?: string; version: number; is_prefix?: boolean }
 
-export async function list(prefix: Uint8Array, selection: Selection, token: string | null): Promise<Page> {
-  const query = token === null ? '' : `&token=${percentEncoded(bytesOf(token))}`
-  const answer = await ask(`/kv?${listQuery(prefix, selection)}&limit=${PAGE_KEYS}${query}`)
+/** Requests one page of a listing of keys or records. */
+export function askPage(path: string, token: string | null, signal: AbortSignal): Promise<Response> {
+  const position = token === null ? '' : `&token=${percentEncoded(bytesOf(token))}`
+  return ask(`${path}&limit=${PAGE_KEYS}${position}`, { signal: AbortSignal.any([signal, AbortSignal.timeout(PAGE_TIMEOUT_MS)]) })
+}
+
+/** Requests a count of keys or records. */
+export async function askCount(path: string, signal: AbortSignal): Promise<number> {
+  const answer = await ask(path, { signal: AbortSignal.any([signal, AbortSignal.timeout(COUNT_TIMEOUT_MS)]) })
+  return ((await answer.json()) as { count: number }).count
+}
+
+export async function list(selection: Selection, token: string | null, signal: AbortSignal): Promise<Page> {
+  const answer = await askPage(`/kv?${listQuery(selection)}`, token, signal)
   const page = (await answer.json()) as { keys: Row[]; token: string | null }
   return {
     rows: page.keys.map((row) => ({ key: keyOf(row), version: row.version, isPrefix: row.is_prefix === true })),
@@ -23,9 +35,8 @@ export async function list(prefix: Uint8Array, selection: Selection, token: stri
   }
 }
 
-export async function count(prefix: Uint8Array, selection: Selection): Promise<number> {
-  const answer = await ask(`/count?${countQuery(prefix, selection)}`, { signal: AbortSignal.timeout(COUNT_TIMEOUT_MS) })
-  return ((await answer.json()) as { count: number }).count
+export function count(selection: Selection, signal: AbortSignal): Promise<number> {
+  return askCount(`/count?${countQuery(selection)}`, signal)
 }
 
 export function keyOf(row: { key?: string | undefined; key_base64?: string | undefined }): Uint8Array {

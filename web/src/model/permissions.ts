@@ -1,11 +1,13 @@
 // Computes what the current user may list and write. The node enforces the permissions.
 
+import { bytesOf, escaped } from './bytes'
 import type { UserDocument } from './documents'
+import { isWithin, type Selection } from './selection'
 
-/** Returns the sorted prefixes that a user may read, without nested ones. `['']` means every key. */
+/** Returns the sorted prefixes that a user may read, as escaped text and without nested ones. `['']` means every key. */
 export function readablePrefixes(user: UserDocument): string[] {
   const all = user.operate ? [''] : [...new Set([...user.read, ...user.write])]
-  return all.filter((prefix) => !all.some((other) => other !== prefix && prefix.startsWith(other))).sort()
+  return all.filter((prefix) => !all.some((other) => other !== prefix && prefix.startsWith(other))).sort().map((prefix) => escaped(bytesOf(prefix)))
 }
 
 /**
@@ -21,4 +23,13 @@ export function narrowed(wanted: string, readable: readonly string[]): string {
 export function mayWrite(user: UserDocument, key: Uint8Array): boolean {
   const text = new TextDecoder('utf-8', { ignoreBOM: true }).decode(key)
   return user.operate || user.write_keys.includes(text) || user.write.some((prefix) => text.startsWith(prefix))
+}
+
+export function mayWriteAny(user: UserDocument): boolean {
+  return user.operate || user.write.length > 0 || user.write_keys.length > 0
+}
+
+/** The node deletes a range only if one of the user's prefixes covers all of it. */
+export function mayDelete(user: UserDocument, selection: Selection): boolean {
+  return user.operate || user.write.some((prefix) => isWithin(selection, bytesOf(prefix)))
 }

@@ -1,7 +1,6 @@
-// Routing by URL fragment. The fragment selects the view and, in the Keys view, the open key and the query for records.
+// The page's address. Its fragment holds the view, the open key and the view's parameters: `#/keys/KEY?prefix=a/&page=2`.
 
 import { bytesOf, complaint, escaped, percentEncoded } from './bytes'
-import { parametersOf, type RecordQuery } from './records'
 
 export const VIEWS = { overview: 'Overview', shards: 'Shards', keys: 'Keys', usage: 'Usage', events: 'Events' } as const
 export type ViewName = keyof typeof VIEWS
@@ -9,45 +8,55 @@ export type ViewName = keyof typeof VIEWS
 /** The content of the panel next to the key list. */
 export type Open = { kind: 'nothing' } | { kind: 'new' } | { kind: 'key'; key: Uint8Array }
 
+/** Each view defines its own parameters. Keys and prefixes in them are escaped text, as the user types them. */
+export type Place = { view: ViewName; open: Open; parameters: URLSearchParams }
+
+const NOTHING: Open = { kind: 'nothing' }
+const NEW = 'new'
+
 export function viewOf(fragment: string): ViewName {
   const name = fragment.replace(/^#\/?/, '').split(/[/?]/)[0] ?? ''
-  return name in VIEWS ? (name as ViewName) : 'overview'
+  return Object.hasOwn(VIEWS, name) ? (name as ViewName) : 'overview'
 }
 
-export const hrefOf = (name: ViewName) => (name === 'overview' ? '#/' : `#/${name}`)
-
-const KEY = '#/keys/'
-const NEW = '#/keys?new'
-const RECORDS = '?records='
-
-export function openOf(whole: string): Open {
-  const fragment = whole.split(RECORDS)[0] ?? ''
-  if (fragment === NEW) return { kind: 'new' }
-  const key = fragment.startsWith(KEY) ? percentDecoded(fragment.slice(KEY.length)) : new Uint8Array()
-  return key.length > 0 ? { kind: 'key', key } : { kind: 'nothing' }
+export function placeOf(fragment: string): Place {
+  const view = viewOf(fragment)
+  const [, path = '', query = ''] = /^#?\/?[^/?]*\/?([^?]*)\??(.*)$/s.exec(fragment) ?? []
+  const parameters = new URLSearchParams(query)
+  const open: Open = path !== '' ? { kind: 'key', key: percentDecoded(path) } : parameters.has(NEW) ? { kind: 'new' } : NOTHING
+  parameters.delete(NEW)
+  return { view, open: view === 'keys' ? open : NOTHING, parameters }
 }
 
-/** Returns the part of a fragment that holds the query for records, or '' if the view lists keys. */
-export function queryPartOf(fragment: string): string {
-  return fragment.includes(RECORDS) ? fragment.slice(fragment.indexOf(RECORDS)) : ''
+export function fragmentOf({ view, open, parameters }: Place): string {
+  const path = (view === 'overview' ? '' : view) + (open.kind === 'key' ? `/${percentEncoded(open.key)}` : '')
+  const query = [open.kind === 'new' ? NEW : '', parameters.toString().replaceAll('%2F', '/')].filter(Boolean).join('&')
+  return query === '' ? `#/${path}` : `#/${path}?${query}`
 }
 
-export function queryOf(fragment: string): RecordQuery | null {
-  if (!fragment.includes(RECORDS)) return null
-  const given = new URLSearchParams(queryPartOf(fragment))
-  const text = (name: string) => given.get(name) ?? ''
-  const prefix = complaint(text('records')) === null ? text('records') : escaped(bytesOf(text('records')))
-  return { prefix, where: given.getAll('where'), order: text('order'), columns: text('columns') }
+export function hrefOf(view: ViewName, { open = NOTHING, parameters = new URLSearchParams() }: Partial<Place> = {}): string {
+  return fragmentOf({ view, open, parameters })
 }
 
-export function fragmentOf(open: Open, query: RecordQuery | null = null): string {
-  const start = open.kind === 'key' ? KEY + percentEncoded(open.key) : open.kind === 'new' ? NEW : hrefOf('keys')
-  return query === null ? start : start + RECORDS + percentEncoded(bytesOf(query.prefix)) + parametersOf(query)
+/** Returns whether both places show the same editor, so that moving between them loses no text. */
+export function hasSamePanel(one: Place, other: Place): boolean {
+  return hrefOf(one.view, { open: one.open }) === hrefOf(other.view, { open: other.open })
+}
+
+/** Builds parameters from the fields that are not empty. A list repeats its name. */
+export function parametersOf(fields: Record<string, string | readonly string[]>): URLSearchParams {
+  const pairs = Object.entries(fields).flatMap(([name, texts]) => [texts].flat().map((text) => [name, text]))
+  return new URLSearchParams(pairs.filter(([, text]) => text !== ''))
+}
+
+/** Returns a parameter as valid escaped text. One with an invalid escape sequence is taken literally. */
+export function keyParameter(parameters: URLSearchParams, name: string): string {
+  const text = parameters.get(name) ?? ''
+  return complaint(text) === null ? text : escaped(bytesOf(text))
 }
 
 /** Decodes percent-encoded bytes. Other characters are encoded as UTF-8. */
 function percentDecoded(text: string): Uint8Array {
-  const encoder = new TextEncoder()
   const pieces = text.split(/(%[0-9a-fA-F]{2})/)
-  return Uint8Array.from(pieces.flatMap((piece, at) => (at % 2 === 1 ? [parseInt(piece.slice(1), 16)] : [...encoder.encode(piece)])))
+  return Uint8Array.from(pieces.flatMap((piece, at) => (at % 2 === 1 ? [parseInt(piece.slice(1), 16)] : [...bytesOf(piece)])))
 }

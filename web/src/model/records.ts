@@ -1,6 +1,7 @@
 // Queries for records, and the table that shows their results.
 
 import { bytesOf, escaped, percentEncoded, unescaped } from './bytes'
+import { keyParameter, parametersOf } from './places'
 
 /** A query as the user types it. The prefix is escaped, and the columns are separated by commas. */
 export type RecordQuery = { prefix: string; where: readonly string[]; order: string; columns: string }
@@ -16,15 +17,25 @@ export function everyRecord(prefix: string): RecordQuery {
   return { prefix, where: [], order: '', columns: '' }
 }
 
-/** Returns the parameters that follow the prefix, both in the page's address and in `GET /query`. Empty ones are omitted. */
-export function parametersOf({ where, order, columns }: RecordQuery): string {
-  const pairs = [...where.map((condition) => ['where', condition]), ['order', order.trim()], ['columns', columns.trim()]]
-  return pairs.map(([name, text]) => (text ? `&${name}=${percentEncoded(bytesOf(text))}` : '')).join('')
+/** Returns the query in the address of the Keys view, or null if the view lists keys. */
+export function queryOf(parameters: URLSearchParams): RecordQuery | null {
+  if (!parameters.has('records')) return null
+  const text = (name: string) => parameters.get(name) ?? ''
+  return { prefix: keyParameter(parameters, 'records'), where: parameters.getAll('where'), order: text('order'), columns: text('columns') }
+}
+
+export function queryParameters(query: RecordQuery): URLSearchParams {
+  return new URLSearchParams([['records', query.prefix], ...clausesOf(query)])
 }
 
 /** Returns the query string for `GET /query`, without the paging parameters. */
 export function requestOf(query: RecordQuery): string {
-  return `prefix=${percentEncoded(unescaped(query.prefix))}${parametersOf(query)}`
+  const clauses = [...clausesOf(query)].map(([name, text]) => `&${name}=${percentEncoded(bytesOf(text))}`)
+  return `prefix=${percentEncoded(unescaped(query.prefix))}${clauses.join('')}`
+}
+
+function clausesOf({ where, order, columns }: RecordQuery): URLSearchParams {
+  return parametersOf({ where, order: order.trim(), columns: columns.trim() })
 }
 
 /** The access to the source of JSON numbers, which the `ES2023` library does not declare. */

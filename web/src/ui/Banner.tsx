@@ -1,10 +1,12 @@
 import { ProgressBar } from 'react-aria-components'
-import { timeOfDay } from '../model/format'
+import { plural, timeOfDay } from '../model/format'
+import { fragmentOf } from '../model/places'
 import { rebalancing } from '../model/rebalancing'
 import { newVersion } from '../model/state'
-import { otherPages, standing } from '../model/view'
+import { otherPages, standing, withControllerName } from '../model/view'
 import { Mark } from './parts'
 import { useKnown } from './store'
+import { usePlace } from './views'
 
 /** Shows the cluster's health, or an alert if the node is unreachable. */
 export function Banner() {
@@ -17,14 +19,29 @@ export function Banner() {
   return (
     <div className={`banner banner-${now.tone}`} role="status" aria-label="Cluster status">
       <Mark tone={now.tone} />
-      <p>
-        {now.text}
-        {version !== null && (
-          <>
-            . {cluster.by} now runs version {version}, so this page is out of date: <a href="/">reload</a>
-          </>
+      <div className="break">
+        <p>
+          {now.text}
+          {version !== null && (
+            <>
+              . {cluster.by} now runs version {version}, so this page is out of date.{' '}
+              <button type="button" className="button" onClick={() => location.reload()}>
+                Reload
+              </button>
+            </>
+          )}
+        </p>
+        {now.rest !== undefined && (
+          <details>
+            <summary>{plural(now.rest.length, 'more problem')}</summary>
+            <ul>
+              {now.rest.map((text) => (
+                <li key={text}>{text}</li>
+              ))}
+            </ul>
+          </details>
         )}
-      </p>
+      </div>
     </div>
   )
 }
@@ -40,7 +57,7 @@ export function RebalancingBanner() {
     <div className={`banner banner-${now.tone}`} role="status" aria-live="off" aria-label="Rebalancing">
       <Mark tone={now.tone} />
       <p>
-        <strong>{now.title}:</strong> {now.text}
+        <strong>{now.title}:</strong> {withControllerName(now.text)}
       </p>
       {now.done !== undefined && (
         <ProgressBar className="progress" aria-label="Shards migrated" value={now.done * 100}>
@@ -54,6 +71,7 @@ export function RebalancingBanner() {
 function Lost({ since, why }: { since: number; why: string }) {
   const by = useKnown((state) => state.cluster?.by ?? null)
   const addresses = useKnown((state) => state.addresses)
+  const fragment = fragmentOf(usePlace())
   const at = timeOfDay(new Date(since).toISOString())
   const others = otherPages(addresses, by, location.protocol)
   return (
@@ -68,7 +86,7 @@ function Lost({ since, why }: { since: number; why: string }) {
           <p>
             The rest of the cluster may be healthy. This page connects to only one node, so try another:{' '}
             {others.map(([node, href]) => (
-              <a key={node} href={href}>
+              <a key={node} href={fragment === '#/' ? href : href + fragment}>
                 {node}
               </a>
             ))}

@@ -1,89 +1,88 @@
-// Deleting every key with a prefix, after a confirmation that shows how many there are.
+// Deleting every key with a prefix or in a range, after a confirmation that shows how many there are.
 
-import { useEffect, useState } from 'react'
-import { Button, Dialog, DialogTrigger, Heading, Modal, ModalOverlay } from 'react-aria-components'
-import { Refused } from '../api/http'
-import { removePrefix, wouldRemove } from '../api/prefixes'
-import { escaped } from '../model/bytes'
+import { Fragment, useCallback, useState } from 'react'
+import { Button } from 'react-aria-components'
+import { removeAll, wouldRemove } from '../api/prefixes'
 import { plural } from '../model/format'
+import { type Selection, selectsAll, withVisibleSpaces } from '../model/selection'
+import { Confirm, type Progress } from './Confirm'
 import { Field } from './fields'
-import { Mark } from './parts'
+import { ReportError, useReport } from './report'
 
 const EVERYTHING = 'delete all keys' // must be typed to confirm an empty prefix
+const RECOUNT_MS = 5000
 
-type Props = { prefix: Uint8Array; changed: () => void }
+type Props = { selection: Selection; changed: () => void }
 
-export function DeletePrefix({ prefix, changed }: Props) {
+/** Give it a React `key` that identifies the selection, so that the dialog closes if Back or Forward changes it. */
+export function DeletePrefix({ selection, onOpen, changed }: Props & { onOpen: () => void }) {
+  const [asked, setAsked] = useState<Selection | null>(null)
+  const ask = () => {
+    onOpen()
+    setAsked(selection)
+  }
   return (
-    <DialogTrigger>
-      <Button className="button danger quiet">Delete all matching…</Button>
-      <ModalOverlay className="overlay">
-        <Modal className="modal">
-          <Dialog className="dialog" role="alertdialog">
-            {({ close }) => <Confirmation prefix={prefix} changed={changed} close={close} />}
-          </Dialog>
-        </Modal>
-      </ModalOverlay>
-    </DialogTrigger>
+    <>
+      <Button className="button danger quiet" onPress={ask}>
+        Delete all matching…
+      </Button>
+      {asked !== null && <Confirmation selection={asked} changed={changed} close={() => setAsked(null)} />}
+    </>
   )
 }
 
-function Confirmation({ prefix, changed, close }: Props & { close: () => void }) {
-  const [count, setCount] = useState<number | null>(null)
+function Confirmation({ selection, changed, close }: Props & { close: () => void }) {
   const [typed, setTyped] = useState('')
-  const [stage, setStage] = useState<'asking' | 'running' | 'ended'>('asking')
-  const [deleted, setDeleted] = useState(0)
-  const [refused, setRefused] = useState<string | null>(null)
-  const [closed] = useState(() => new AbortController())
-  const everything = prefix.length === 0
+  const [confirmed, setConfirmed] = useState<number | null>(null) // the count when the delete started
+  // After a failed delete, a new identity withdraws the count from before it.
+  const load = useCallback((signal: AbortSignal) => wouldRemove(selection, signal), [selection, confirmed])
+  const report = useReport(confirmed === null ? load : null, RECOUNT_MS)
+  const count = confirmed ?? report.value
+  const isEverything = selectsAll(selection)
 
-  const fail = (error: unknown) => {
-    if (!(error instanceof Refused)) throw error
-    setRefused(error.message)
-  }
-  useEffect(() => {
-    wouldRemove(prefix).then(setCount, fail)
-  }, [prefix])
-  useEffect(() => (stage === 'running' ? () => closed.abort() : undefined), [stage, closed])
-
-  const remove = () => {
-    setStage('running')
-    removePrefix(prefix, setDeleted, closed.signal)
-      .catch(fail)
-      .finally(() => {
-        setStage('ended')
-        changed()
-      })
+  const send = async ({ stop, report: tell }: Progress) => {
+    const before = count ?? 0
+    setConfirmed(before)
+    stop.addEventListener('abort', () => tell('Stopping, and counting the keys that remain…'))
+    try {
+      const { deleted, remaining } = await removeAll(selection, (total) => tell(`Deleted ${plural(total, 'key')} so far…`), stop)
+      if (remaining === null) return `Deleted ${plural(deleted, 'key')}.`
+      return `Stopped after deleting about ${plural(Math.max(deleted, before - remaining), 'key')}; ${plural(remaining, 'key remains', 'keys remain')}.`
+    } catch (error) {
+      setConfirmed(null)
+      throw error
+    } finally {
+      changed()
+    }
   }
 
   return (
-    <>
-      <Heading slot="title">{count === null ? 'Delete matching keys?' : `Delete ${plural(count, 'key')}?`}</Heading>
+    <Confirm
+      title={count === null ? 'Delete matching keys?' : count === 0 ? 'No keys to delete' : `Delete ${plural(count, 'key')}?`}
+      verb={count ? `Delete ${plural(count, 'key')}` : 'Delete'}
+      input="" // the selection never changes, and a new count must not withdraw an error
+      isDanger
+      isStoppable
+      isDisabled={!count || report.error !== null || (isEverything && typed !== EVERYTHING)}
+      send={send}
+      close={close}
+    >
       <p className="break">
-        {everything ? 'Every key in the store' : <>Every key that starts with <span className="mono">{escaped(prefix)}</span></>} will be
-        deleted, including files. This cannot be undone, and it is not atomic: if it is stopped, some keys remain.
+        This deletes every key {isEverything ? 'in the store' : <Conditions selection={selection} />}, including files. It cannot be undone, and it is not
+        atomic: if it is stopped, some keys remain.
       </p>
-      {everything && stage === 'asking' && <Field label={`Type "${EVERYTHING}" to confirm`} value={typed} onChange={setTyped} />}
-      <p role="status">
-        {stage === 'asking' && count === null && refused === null && 'Counting keys…'}
-        {stage === 'running' && `Deleted ${plural(deleted, 'key')} so far…`}
-        {stage === 'ended' && `Deleted ${refused !== null && deleted > 0 ? 'at least ' : ''}${plural(deleted, 'key')}.`}
-      </p>
-      {refused !== null && (
-        <p className="refused" role="alert">
-          <Mark tone="bad" /> {refused}
-        </p>
-      )}
-      <div className="buttons">
-        <Button className="button" onPress={close}>
-          {{ asking: 'Cancel', running: 'Stop', ended: 'Close' }[stage]}
-        </Button>
-        {stage === 'asking' && (
-          <Button className="button danger" isDisabled={!count || (everything && typed !== EVERYTHING)} onPress={remove}>
-            {count ? `Delete ${plural(count, 'key')}` : 'Delete'}
-          </Button>
-        )}
-      </div>
-    </>
+      {isEverything && <Field label={`Type "${EVERYTHING}" to confirm`} value={typed} onChange={setTyped} />}
+      {count === null && report.error === null && <p role="status">Counting keys…</p>}
+      <ReportError report={report} />
+    </Confirm>
   )
+}
+
+function Conditions({ selection: { prefix, start, end } }: { selection: Selection }) {
+  const conditions = Object.entries({ 'starts with': prefix, 'is at or after': start, 'is before': end }).filter(([, key]) => key !== '')
+  return conditions.map(([words, key], at) => (
+    <Fragment key={words}>
+      {at === 0 ? 'that' : ' and'} {words} <strong className="mono">{withVisibleSpaces(key)}</strong>
+    </Fragment>
+  ))
 }

@@ -1,16 +1,20 @@
-import { useState } from 'react'
 import { Input, Label, SearchField, ToggleButton, ToggleButtonGroup } from 'react-aria-components'
 import type { EventDocument } from '../model/documents'
 import { plural, timeOfDay } from '../model/format'
 import { FILTERS, filtered, identity, KINDS, textOf, weightOf } from '../model/log'
+import { parametersOf } from '../model/places'
 import { Mark, Panel } from './parts'
 import { useKnown } from './store'
+import { showInstead, useAddress } from './views'
+
+function filterOf(parameters: URLSearchParams) {
+  return { type: parameters.getAll('type').filter((name) => Object.hasOwn(FILTERS, name)), search: parameters.get('search') ?? '' }
+}
 
 export function Events() {
   const events = useKnown((state) => state.events)
-  const [filters, setFilters] = useState<ReadonlySet<string>>(new Set())
-  const [words, setWords] = useState('')
-  const shown = filtered(events, filters, words)
+  const filter = useAddress(filterOf)
+  const shown = filtered(events, new Set(filter.type), filter.search)
   return (
     <>
       <h1 className="unseen">Events</h1>
@@ -20,8 +24,8 @@ export function Events() {
             className="toggles"
             aria-label="Event types"
             selectionMode="multiple"
-            selectedKeys={filters}
-            onSelectionChange={(keys) => setFilters(new Set([...keys].map(String)))}
+            selectedKeys={filter.type}
+            onSelectionChange={(keys) => showInstead(parametersOf({ ...filter, type: [...keys].map(String) }))}
           >
             {Object.keys(FILTERS).map((name) => (
               <ToggleButton key={name} id={name} className="toggle">
@@ -29,9 +33,9 @@ export function Events() {
               </ToggleButton>
             ))}
           </ToggleButtonGroup>
-          <SearchField className="search" value={words} onChange={setWords}>
+          <SearchField className="search" value={filter.search} onChange={(search) => showInstead(parametersOf({ ...filter, search }))}>
             <Label className="unseen">Search events</Label>
-            <Input placeholder="Search, e.g. n2 or group 1" />
+            <Input placeholder="Search, e.g. n2, group 1 or shard 7" />
           </SearchField>
         </div>
         {shown.length === 0 ? <p className="soft">No matching events.</p> : <EventList events={shown} />}

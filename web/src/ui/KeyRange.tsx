@@ -1,9 +1,6 @@
-import { useState } from 'react'
-import { Button } from 'react-aria-components'
-import { Refused } from '../api/http'
+import { useEffect, useState } from 'react'
 import { complaint } from '../model/bytes'
-import { plural } from '../model/format'
-import type { Selection } from '../model/selection'
+import { hasRange, type Selection } from '../model/selection'
 import { Field, Select } from './fields'
 
 const ORDERS = [
@@ -11,8 +8,13 @@ const ORDERS = [
   { value: 'descending', text: 'Descending' },
 ]
 
-/** The optional fields of the key browser's search form. */
+/** The optional fields of the key browser's search form. They unfold when one is set, such as by a link. */
 export function RangeFields({ value, onChange }: { value: Selection; onChange: (value: Selection) => void }) {
+  const isInUse = hasRange(value) || value.delimiter !== '' || value.reverse
+  const [isOpen, setOpen] = useState(isInUse)
+  useEffect(() => {
+    if (isInUse) setOpen(true)
+  }, [isInUse])
   const field = (name: 'start' | 'end' | 'delimiter', label: string, placeholder: string) => (
     <Field
       label={label}
@@ -24,8 +26,8 @@ export function RangeFields({ value, onChange }: { value: Selection; onChange: (
     />
   )
   return (
-    <details className="key-range">
-      <summary className="small">Range and order</summary>
+    <details className="key-range" open={isOpen} onToggle={(event) => setOpen(event.currentTarget.open)}>
+      <summary className="small">Range and order{isInUse && ' (in use)'}</summary>
       <div>
         {field('start', 'Start (inclusive)', 'first key')}
         {field('end', 'End (exclusive)', 'no limit')}
@@ -38,32 +40,5 @@ export function RangeFields({ value, onChange }: { value: Selection; onChange: (
         />
       </div>
     </details>
-  )
-}
-
-/** Counts on request only, because a count scans all keys that it includes. */
-export function Count({ noun, load }: { noun: string; load: () => Promise<number> }) {
-  const [result, setResult] = useState('')
-  const [busy, setBusy] = useState(false)
-  const count = async () => {
-    setBusy(true)
-    try {
-      setResult(`${plural(await load(), noun)} in total`)
-    } catch (error) {
-      if (!(error instanceof Refused)) throw error
-      setResult(error.message)
-    } finally {
-      setBusy(false)
-    }
-  }
-  return (
-    <>
-      <Button className="button" isPending={busy} onPress={count}>
-        Count
-      </Button>
-      <span className="soft small" aria-live="polite">
-        {busy ? 'Counting…' : result}
-      </span>
-    </>
   )
 }

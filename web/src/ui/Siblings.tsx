@@ -21,17 +21,22 @@ const POLL_MS = 3000
 const merges = cell(0)
 
 /** Finds keys with siblings if hinted handoff is enabled. The search scans all keys, so it runs only on request and after a merge. */
-export function KeysWithSiblings({ prefix }: { prefix: Uint8Array }) {
+export function KeysWithSiblings({ prefix, onFind }: { prefix: Uint8Array; onFind: () => void }) {
   const isEnabled = useKnown((state) => keptPrefixes(state.cluster).length > 0)
   const [asked, setAsked] = useState<Uint8Array | null>(null)
   const load = useCallback(() => api.find(prefix), [prefix])
   const report = useReport(asked === prefix ? load : null)
   const { value: found, at, refresh } = report
   useEffect(() => merges.subscribe(() => void refresh()), [refresh])
+  const find = () => {
+    onFind()
+    if (asked === prefix) void refresh()
+    else setAsked(prefix)
+  }
   if (!isEnabled) return null
   return (
     <section aria-label="Keys with siblings" className="copies">
-      <Button className="button" onPress={() => (asked === prefix ? void refresh() : setAsked(prefix))}>
+      <Button className="button" onPress={find}>
         Find keys with siblings
       </Button>
       <ReportError report={report} />

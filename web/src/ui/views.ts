@@ -1,61 +1,116 @@
-// Navigation, with a guard against losing unsaved edits.
+// Navigation, with a guard against losing unsaved text. Every screen keeps its position in the address through this module.
 //
-// The view follows the URL fragment. If there are unsaved edits, the view does not change until the user responds to a
-// confirmation dialog. Keeping the edits restores the previous URL; discarding them completes the navigation.
+// A navigation that would close an editor with unsaved text waits for the user's answer. The page's own links ask before
+// they change the history. Back, Forward and an edited address have already changed it, so declining moves back to the
+// entry that is shown. For that, each entry's state holds its index.
 
-import { useMemo, useSyncExternalStore } from 'react'
-import { fragmentOf, type Open, openOf, queryOf, queryPartOf, type ViewName, viewOf } from '../model/places'
-import type { RecordQuery } from '../model/records'
+import { useMemo, useState, useSyncExternalStore } from 'react'
+import { fragmentOf, hasSamePanel, hrefOf, type Open, type Place, placeOf, type ViewName } from '../model/places'
+import { cell } from './cell'
 import { ifDropped } from './unsaved'
 
-let place = window.location.hash
-const readers = new Set<() => void>()
+const shown = cell(placeOf(location.hash))
+const lastVisits = new Map<ViewName, Place>()
+let shownIndex = entryIndex() ?? 0
+history.replaceState({ index: shownIndex }, '')
 
-function told(): void {
-  for (const read of readers) read()
+function entryIndex(): number | undefined {
+  return (history.state as { index: number } | null)?.index
 }
 
-function subscribe(read: () => void): () => void {
-  readers.add(read)
-  return () => readers.delete(read)
+/** Shows the current history entry. */
+function arrive(): void {
+  const [from, to] = [shown.get(), placeOf(location.hash)]
+  shownIndex = entryIndex() ?? shownIndex
+  lastVisits.set(from.view, from)
+  shown.set(hasSamePanel(from, to) ? { ...to, open: from.open } : to)
 }
 
-function arrived(): void {
-  place = window.location.hash
-  told()
+/** Shows an entry that has just been added. For an older one, the browser restores the scroll position. */
+function arriveAtNew(): void {
+  if (placeOf(location.hash).view !== shown.get().view) window.scrollTo(0, 0)
+  arrive()
 }
 
-window.addEventListener('hashchange', () => {
-  if (window.location.hash === place) return
-  ifDropped(arrived, () => window.history.pushState(null, '', place === '' ? '#/' : place))
+function guarded(to: Place, proceed: () => void, stay?: () => void): void {
+  if (hasSamePanel(shown.get(), to)) proceed()
+  else ifDropped(proceed, stay)
+}
+
+function go(to: Place): void {
+  if (fragmentOf(to) === fragmentOf(shown.get())) return
+  guarded(to, () => {
+    history.pushState({ index: shownIndex + 1 }, '', fragmentOf(to))
+    arriveAtNew()
+  })
+}
+
+function replace(to: Place): void {
+  if (entryIndex() !== shownIndex) return // the user is being asked about leaving this entry
+  history.replaceState({ index: shownIndex }, '', fragmentOf(to))
+  arrive()
+}
+
+window.addEventListener('popstate', () => {
+  const isNew = entryIndex() === undefined
+  if (isNew) history.replaceState({ index: shownIndex + 1 }, '')
+  guarded(placeOf(location.hash), isNew ? arriveAtNew : arrive, () => {
+    const distance = shownIndex - (entryIndex() ?? shownIndex)
+    if (distance !== 0) history.go(distance) // a distance of 0 would reload the page
+  })
 })
 
-export function usePlace(): string {
-  return useSyncExternalStore(subscribe, () => place)
+window.addEventListener('click', (event) => {
+  const link = event.target instanceof Element ? event.target.closest('a[href^="#/"]') : null
+  if (link === null || event.defaultPrevented || event.ctrlKey || event.metaKey || event.shiftKey || event.altKey) return
+  event.preventDefault()
+  go(placeOf(link.getAttribute('href')!))
+})
+
+export function usePlace(): Place {
+  return useSyncExternalStore(shown.subscribe, shown.get)
 }
 
 export function useView(): ViewName {
-  return viewOf(usePlace())
+  return useSyncExternalStore(shown.subscribe, () => shown.get().view)
 }
 
+/** Returns what is open next to the key list. Its identity does not change with the parameters. */
 export function useOpen(): Open {
-  const fragment = usePlace()
-  return useMemo(() => openOf(fragment), [fragment])
+  return useSyncExternalStore(shown.subscribe, () => shown.get().open)
 }
 
-/** Returns the query for records. Its identity does not change when a key is opened. */
-export function useRecordQuery(): RecordQuery | null {
-  const part = queryPartOf(usePlace())
-  return useMemo(() => queryOf(part), [part])
+/** Reads a screen's settings, which must be JSON data, from the address. Their identity changes only if they do. */
+export function useAddress<T>(read: (parameters: URLSearchParams) => T): T {
+  const json = JSON.stringify(read(usePlace().parameters))
+  return useMemo(() => JSON.parse(json) as T, [json])
 }
 
-export function showRecords(query: RecordQuery): void {
-  window.location.hash = fragmentOf({ kind: 'nothing' }, query)
+/** Holds what the user has typed into a form of such settings. It starts over when they change, such as after Back. */
+export function useTyped<T>(settings: T): [T, (typed: T) => void] {
+  const [state, setState] = useState({ settings, typed: settings })
+  if (state.settings !== settings) setState({ settings, typed: settings })
+  return [state.typed, (typed) => setState({ settings, typed })]
 }
 
-/** Opens a key. Each key has its own URL, so the browser's Back button works. */
+/** Returns the address at which the user left another view. For the current view, it returns the view's start. */
+export function returnHref(view: ViewName): string {
+  return hrefOf(view, view === shown.get().view ? {} : lastVisits.get(view))
+}
+
+/** Replaces the view's parameters in a new history entry. The open key stays open. */
+export function show(parameters: URLSearchParams): void {
+  go({ ...shown.get(), parameters })
+}
+
+/** Like `show`, but adds no history entry. It suits a filter that changes with each keystroke. */
+export function showInstead(parameters: URLSearchParams): void {
+  replace({ ...shown.get(), parameters })
+}
+
+/** Opens a key beside the current listing. */
 export function open(what: Open): void {
-  window.location.hash = fragmentOf(what) + queryPartOf(place)
+  go({ ...shown.get(), open: what })
 }
 
 /**
@@ -63,7 +118,6 @@ export function open(what: Open): void {
  * navigated elsewhere.
  */
 export function openInstead(what: Open, from: Open): void {
-  if (place !== fragmentOf(from) + queryPartOf(place)) return
-  window.history.replaceState(null, '', fragmentOf(what) + queryPartOf(place))
-  arrived()
+  const place = shown.get()
+  if (hasSamePanel(place, { ...place, view: 'keys', open: from })) replace({ ...place, open: what })
 }
