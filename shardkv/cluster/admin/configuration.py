@@ -198,8 +198,8 @@ async def reassign_shards(
     """Apply a `Leave` or `Move`, unless `preview_change` rejects it even after an election."""
     clock = asyncio.get_running_loop().time
     until = min(deadline, clock() + LEADER_SECONDS)
+    view = await client.newest(timeout=deadline - clock())
     while True:
-        view = await client.newest(timeout=max(deadline - clock(), STATES_SECONDS))
         try:
             preview = await preview_change(transport, view, change)
             break
