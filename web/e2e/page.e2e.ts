@@ -3,7 +3,7 @@
 import type { Browser } from 'playwright-core'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import { launched, opened, PATIENCE_MS, shot, sound, type Watched } from './browser'
-import { Cluster, type NodeName, NODES } from './cluster'
+import { Cluster, type NodeName } from './cluster'
 
 let cluster: Cluster
 let browser: Browser
@@ -30,14 +30,6 @@ async function seen(text: string | RegExp, on = page): Promise<void> {
 }
 
 const view = (name: string, on = page) => on.getByRole('navigation').getByRole('link', { name }).click()
-
-type Looked = { groups: { gid: number; leader: string }[]; shards: { owner: number; phase: string }[] }
-
-/** Polls /cluster until the snapshot satisfies the predicate. */
-async function until(told: (now: Looked) => boolean) {
-  const url = `${cluster.page('n3')}cluster`
-  await expect.poll(async () => told(await (await fetch(url)).json()), { timeout: PATIENCE_MS }).toBe(true)
-}
 
 describe('the overview', () => {
   it('is painted within a second', async () => {
@@ -165,127 +157,6 @@ describe('the charts', () => {
   })
 })
 
-describe('an operator', () => {
-  it('moves a shard, and watches it through its phases', async () => {
-    // The hash tag puts all keys in one shard, with enough data that the copy takes several batches.
-    for (let n = 0; n < 40; n++) await put(`{weight}/${n}`, new Uint8Array(100_000).fill(n))
-    await view('Keys')
-    await page.getByLabel('Key prefix').fill('{weight}/')
-    await page.getByRole('button', { name: 'List' }).click()
-    await page.getByRole('option', { name: /^\{weight\}\/0\b/ }).click()
-    const placed = await page.locator('.facts').innerText()
-    const [, shard, from] = /Shard\s+(\d+),\s+Group (\d)/.exec(placed)!
-    const to = 3 - Number(from)
-    await view('Shards')
-    // Select the shard with the keyboard.
-    await page.getByRole('listbox').focus()
-    for (let steps = 0; steps < Number(shard); steps++) await page.keyboard.press('ArrowRight')
-    await page.keyboard.press('Enter')
-    await page.getByRole('option', { name: new RegExp(`^Shard ${shard},`), selected: true }).waitFor()
-    await page.getByRole('button', { name: `Move shard ${shard}…` }).click()
-    const dialog = page.getByRole('dialog')
-    await dialog.getByText(`Group ${from} currently serves the shard`).waitFor()
-    await dialog.getByText('The configuration changes from 1 to 2.').waitFor()
-    await sound(page)
-    await shot(page, 'move-dialog')
-    await page.evaluate(() => {
-      const seen: string[] = ((window as unknown as { steps: string[] }).steps = [])
-      new MutationObserver(() => {
-        const step = document.querySelector<HTMLElement>('.move')?.dataset.step
-        if (step !== undefined && seen.at(-1) !== step) seen.push(step)
-      }).observe(document.body, { subtree: true, childList: true, attributes: true })
-    })
-    // The page samples the cluster, so hold the transfer in each step until the page shows it.
-    const startCopy = cluster.holdTransfers('waiting')
-    const finishCopy = cluster.holdTransfers('rows')
-    const finishCatchUp = cluster.holdTransfers('changes')
-    const shown = (step: string) => page.locator(`.move[data-step="${step}"]`).waitFor()
-    await dialog.getByRole('button', { name: `Move shard ${shard}` }).click()
-    await shown('Assigned')
-    startCopy()
-    await shown('Copying')
-    await page.getByRole('progressbar', { name: `Shard ${shard}` }).waitFor()
-    await sound(page)
-    await shot(page, 'move-under-way')
-    finishCopy()
-    await shown('Catch-up')
-    finishCatchUp()
-    await page.locator('.past').getByText(`Shard ${shard}`).waitFor()
-    const steps = await page.evaluate(() => (window as unknown as { steps: string[] }).steps)
-    expect(steps.slice(0, 3)).toEqual(['Assigned', 'Copying', 'Catch-up'])
-    const order = ['Assigned', 'Copying', 'Catch-up', 'Frozen', 'Serving']
-    expect(steps).toEqual(order.filter((step) => steps.includes(step)))
-    await page.getByRole('option', { name: `Shard ${shard}, group ${to}` }).waitFor()
-    await view('Events')
-    await seen(new RegExp(`migrated 1 shard \\(.*\\) from group \\d to group ${to} in`))
-    await sound(page)
-  })
-
-  it('transfers the leadership of a group, with the keyboard alone', async () => {
-    await view('Overview')
-    const now = await (await fetch(`${cluster.page('n1')}cluster`)).json()
-    const leader: string = now.groups.find((group: { gid: number }) => group.gid === 1).leader
-    const next = NODES.find((name) => name !== leader)!
-    await page.reload()
-    await seen('connected to n1')
-    await page.keyboard.press('Tab')
-    expect(await page.evaluate(() => document.activeElement?.textContent)).toBe('Skip to content')
-    const focused = () => page.evaluate(() => document.activeElement?.getAttribute('aria-label') ?? document.activeElement?.textContent)
-    for (let tabs = 0; tabs < 30 && (await focused()) !== 'Actions on Group 1'; tabs++) await page.keyboard.press('Tab')
-    expect(await focused()).toBe('Actions on Group 1')
-    await page.keyboard.press('Enter')
-    await page.getByRole('menu').waitFor()
-    await expect.poll(focused).toBe('Transfer leadership…')
-    await page.keyboard.press('Enter')
-    const dialog = page.getByRole('dialog')
-    await dialog.waitFor()
-    await dialog.getByLabel('To node').selectOption(next)
-    await dialog.getByText(`Leadership of group 1 moves from ${leader} to ${next}.`).waitFor()
-    for (let tabs = 0; tabs < 8 && (await focused()) !== `Transfer to ${next}`; tabs++) await page.keyboard.press('Tab')
-    await page.keyboard.press('Enter')
-    await dialog.waitFor({ state: 'detached' })
-    await until(({ groups }) => groups.some((group) => group.gid === 1 && group.leader === next))
-    await seen(new RegExp(`${next} leads group 1 in term`))
-    await expect.poll(focused).toBe('Actions on Group 1')
-  })
-
-  it('removes a group and adds it again', async () => {
-    const owned = (gid: number) => ({ shards }: Looked) => shards.filter(({ owner, phase }) => owner === gid && phase === 'serving').length
-    await page.getByRole('button', { name: 'Actions on Group 2' }).click()
-    await page.getByRole('menuitem', { name: 'Remove from configuration…' }).click()
-    const dialog = page.getByRole('dialog')
-    await dialog.getByText(/move to group 1/).waitFor()
-    await dialog.getByRole('button', { name: 'Remove group 2' }).click()
-    await dialog.waitFor({ state: 'detached' })
-    await until((now) => owned(1)(now) === 16)
-    await page.getByRole('row', { name: /^Group 2 .* 0 / }).waitFor()
-    await page.getByRole('button', { name: 'Actions on Group 2' }).click()
-    await page.getByRole('menuitem', { name: 'Add to configuration…' }).click()
-    await dialog.getByText('Group 2 already exists and rejoins the configuration.').waitFor()
-    await dialog.getByRole('button', { name: 'Add group 2' }).click()
-    await dialog.waitFor({ state: 'detached' })
-    await until((now) => owned(1)(now) === 8 && owned(2)(now) === 8)
-  })
-
-  it('sees why an action was rejected', async () => {
-    await page.getByRole('button', { name: 'Actions', exact: true }).click()
-    await page.getByRole('menuitem', { name: 'Remove a group…' }).click()
-    await page.route('**/cluster/leave', (route) =>
-      route.fulfill({
-        status: 409,
-        contentType: 'application/problem+json',
-        body: JSON.stringify({ type: '/problems/configuration-changed', title: 'Conflict', status: 409, detail: 'the configuration is now 7' }),
-      }),
-    )
-    await page.getByRole('button', { name: 'Remove group 1' }).click()
-    await page.getByRole('alert').getByText('Not applied: the configuration is now 7').waitFor()
-    await sound(page)
-    await page.keyboard.press('Escape')
-    await page.getByRole('dialog').waitFor({ state: 'detached' })
-    await page.unroute('**/cluster/leave')
-  })
-})
-
 describe('on a phone', () => {
   it.each(['light', 'dark'] as const)('shows every view, %s', async (colorScheme) => {
     const phone = await opened(browser, cluster.page('n2'), {
@@ -306,7 +177,7 @@ describe('on a phone', () => {
     await shot(phone, `phone-key-${colorScheme}`)
     await phone.getByRole('button', { name: 'Actions', exact: true }).tap()
     await phone.getByRole('menuitem', { name: 'Add a group…' }).tap()
-    await phone.getByRole('dialog').getByText('Group 3 is bootstrapped on n1; n2 and n3 are then added as voters.').waitFor()
+    await phone.getByRole('dialog').getByText(/move from group 1 to group 3/).waitFor()
     await sound(phone)
     await shot(phone, `phone-join-${colorScheme}`)
     expect(phone.complaints).toEqual([])

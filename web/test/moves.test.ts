@@ -1,7 +1,7 @@
 import { describe, expect, it } from 'vitest'
 import type { ShardDocument } from '../src/model/documents'
-import { DONE, followed, type Moves, NO_MOVES, sentence, STEPS, stepOf } from '../src/model/moves'
-import { at, cluster, held, serving } from './documents'
+import { DONE, followed, isServed, type Moves, NO_MOVES, sentence, STEPS, stepOf } from '../src/model/moves'
+import { at, cluster, group, held, serving } from './documents'
 
 const MIB = 1024 * 1024
 
@@ -63,11 +63,26 @@ describe('a shard migration', () => {
     expect(sentence(last)).toBe('shard 0 from group 1 to group 2: the data is copied while the source group keeps serving')
   })
 
-  it('counts as two migrations if it is reversed', () => {
+  it('is superseded, not completed, if it is reversed', () => {
     const back: ShardDocument = { shard: 0, owner: 1, phase: 'moving', holders: [held(2, 'moving', { other: 1 }), held(1, 'arriving', { other: 2 })] }
     const moves = told(serving(0, 1), moving('moving', 'rows'), back)
-    expect(moves.past).toMatchObject([{ from: 1, to: 2 }])
+    expect(moves.past).toMatchObject([{ from: 1, to: 2, isSuperseded: true }])
     expect(moves.active).toMatchObject([{ from: 2, to: 1 }])
+  })
+
+  it('is counted even when it is no longer listed', () => {
+    const moves = told(...Array.from({ length: 251 }, (_, turn) => serving(0, 1 + (turn % 2))))
+    expect([moves.past.length, moves.ended]).toEqual([200, 250])
+  })
+
+  it('leaves the shard unserved while it needs a group without a leader', () => {
+    const now = cluster({ groups: [group(1, 'n1'), group(2, 'n2'), group(3, null)] })
+    const source = held(1, 'moving', { other: 3 })
+    const served = (owner: number, ...holders: ShardDocument['holders']) => isServed({ shard: 0, owner, phase: 'moving', holders }, now)
+    expect(served(3, source)).toBe(false)
+    expect(served(2, source, held(2, 'arriving', { other: 3 }))).toBe(false)
+    expect(served(1, source)).toBe(true)
+    expect(isServed(moving('moving', 'rows'), now)).toBe(true)
   })
 
   it('is not reported if the shard was or becomes unassigned', () => {

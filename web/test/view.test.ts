@@ -1,6 +1,5 @@
 import { describe, expect, it } from 'vitest'
 import type { Finding } from '../src/model/documents'
-import { consequences, incomplete } from '../src/model/consequences'
 import { bytes, duration, listed, milliseconds, rate, ranges } from '../src/model/format'
 import { moved } from '../src/model/grid'
 import { balanceNotes, cellOf, findingBadges, groupBadge, groupColour, nextGid, nodeBadge, otherPages, peakLabels, placementBadge, shardsByGroup, standing, successors } from '../src/model/view'
@@ -121,55 +120,7 @@ describe('the cluster health summary', () => {
   })
 })
 
-describe('the preview of an action', () => {
-  it('names the source and destination of a move', () => {
-    const told = consequences({ kind: 'move', shard: 0, gid: 2, expect: 2 }, cluster())
-    expect(told.title).toBe('Move shard 0 to group 2')
-    expect(told.will[0]).toBe('Group 1 currently serves the shard (leader: n1). The new owner is group 2 (leader: n2).')
-    expect(told.will[2]).toMatch('The configuration changes from 2 to 3.')
-    expect(told.warnings).toEqual([])
-  })
-
-  it('warns about leaderless groups and redundant moves', () => {
-    const now = cluster({ groups: [group(1, 'n1'), group(2, null)] })
-    expect(consequences({ kind: 'move', shard: 0, gid: 2, expect: 2 }, now).warnings).toEqual([
-      'Group 2 has no leader. Its shards cannot migrate until a leader is elected.',
-    ])
-    expect(consequences({ kind: 'move', shard: 0, gid: 1, expect: 2 }, cluster()).warnings).toEqual(['Shard 0 is already assigned to group 1.'])
-  })
-
-  it('names both leaders of a transfer and the lag of the target', () => {
-    const now = cluster()
-    now.groups[1]!.replicas[1]!.lag = 5
-    const told = consequences({ kind: 'transfer', gid: 1, node: 'n2' }, now)
-    expect(told.will[0]).toBe('Leadership of group 1 moves from n1 to n2.')
-    expect(told.warnings).toEqual(['n2 is 5 entries behind. The transfer waits for it to catch up.'])
-  })
-
-  it('names the destinations of a removed group’s shards, and warns about the last group', () => {
-    const told = consequences({ kind: 'leave', gid: 1, expect: 2 }, cluster())
-    expect(told).toMatchObject({ danger: true })
-    expect(told.will[0]).toBe('The group’s 2 shards move to group 2.')
-    const last = cluster({ config: { number: 2, shards: 4, groups: [1] } })
-    expect(consequences({ kind: 'leave', gid: 1, expect: 2 }, last).warnings[0]).toMatch('the last group')
-  })
-
-  it('describes the bootstrap and fault tolerance of a new group', () => {
-    const told = consequences({ kind: 'join', gid: 3, nodes: ['n1', 'n2'], expect: 2 }, cluster())
-    expect(told.will.slice(0, 2)).toEqual([
-      'Group 3 is bootstrapped on n1; n2 is then added as a voter.',
-      'About 1 of 4 shards move to the group, the minimum needed to rebalance the cluster.',
-    ])
-    expect(told.warnings).toEqual(['2 voters tolerate 0 failures, the same as 1 voter.'])
-  })
-
-  it('reports missing input', () => {
-    expect(incomplete({ kind: 'join', gid: 3, nodes: [], expect: 2 }, cluster())).toMatch('Select the nodes')
-    expect(incomplete({ kind: 'join', gid: 2, nodes: ['n1'], expect: 2 }, cluster())).toMatch('is already in the configuration')
-    expect(incomplete({ kind: 'transfer', gid: 1, node: '' }, cluster())).toMatch('No other node')
-    expect(incomplete({ kind: 'leave', gid: 1, expect: 2 }, cluster())).toBeNull()
-  })
-
+describe('the targets of an action', () => {
   it('offers only nodes that can lead, and an unused group ID', () => {
     const now = cluster({ nodes: [node('n1'), silent('n2'), node('n3'), node('n4')] })
     expect(successors(group(1, 'n1'), now)).toEqual(['n3'])

@@ -150,8 +150,8 @@ export type EventDocument = {
   config?: number
 }
 
-/** The response of /whoami. `read` and `write` list key prefixes. */
-export type UserDocument = { name: string; operate: boolean; read: string[]; write: string[]; read_keys: string[]; write_keys: string[] }
+/** The response of /whoami. `read` and `write` list key prefixes, and `actions` tells whether this browser may send operator actions. */
+export type UserDocument = { name: string; operate: boolean; actions?: boolean; read: string[]; write: string[]; read_keys: string[]; write_keys: string[] }
 
 export type ProblemDocument = { type: string; title: string; status: number; detail: string }
 

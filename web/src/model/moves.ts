@@ -1,5 +1,6 @@
 // Tracks shard migrations across successive cluster snapshots.
 
+import { hasLeader } from './actions'
 import type { ClusterDocument, ShardDocument } from './documents'
 
 export const STEPS = [
@@ -12,6 +13,7 @@ export const STEPS = [
 ] as const
 
 export const DONE = STEPS.length - 1
+const SERVING = DONE - 1
 
 export type Move = {
   shard: number
@@ -26,12 +28,28 @@ export type Move = {
   bytesLeft: number // estimate, or 0 if unknown; excludes data not yet flushed to tables
   bytesPerSecond: number
   endedAt: string | null
+  isSuperseded: boolean // the shard was assigned to another group before the destination served it
 }
 
-export type Moves = { owners: readonly (number | null)[]; active: readonly Move[]; past: readonly Move[] }
+/** `past` has the newest of the `ended` migrations that the page has seen end. */
+export type Moves = { owners: readonly (number | null)[]; active: readonly Move[]; past: readonly Move[]; ended: number }
 
-export const NO_MOVES: Moves = { owners: [], active: [], past: [] }
-const PAST_MAX = 30
+export const NO_MOVES: Moves = { owners: [], active: [], past: [], ended: 0 }
+const PAST_MAX = 200
+
+/** Returns whether clients can reach a shard. They ask its owner, which may redirect them to the other group of a migration. */
+export function isServed(shard: ShardDocument, now: ClusterDocument): boolean {
+  if (shard.owner === null || !hasLeader(shard.owner, now)) return false
+  // Only groups with a leader are listed as holders.
+  const own = shard.holders.find((held) => held.gid === shard.owner)
+  if (own === undefined) return shard.holders.length > 0
+  return own.phase === 'serving' || own.phase === 'moving' || shard.holders.some((held) => held.gid === own.other)
+}
+
+/** Returns the groups without a leader that a migration waits for. */
+export function awaited(move: Move, now: ClusterDocument): number[] {
+  return [move.from, move.to].filter((gid) => !hasLeader(gid, now))
+}
 
 /** Returns the source group of the shard's migration, or null if there is none. */
 function sourceOf(shard: ShardDocument): number | null {
@@ -44,7 +62,7 @@ function sourceOf(shard: ShardDocument): number | null {
 export function stepOf(shard: ShardDocument): number {
   const taking = shard.holders.find((held) => held.gid === shard.owner)
   const giving = shard.holders.find((held) => held.gid !== shard.owner)
-  if (taking?.phase === 'serving') return giving === undefined ? DONE : 4
+  if (taking?.phase === 'serving') return giving === undefined ? DONE : SERVING
   if (giving?.phase === 'leaving') return 3
   if (taking?.progress === 'changes') return 2
   return taking?.progress === 'rows' ? 1 : 0
@@ -63,7 +81,8 @@ export function followed(moves: Moves, now: ClusterDocument): Moves {
       continue
     }
     if (move !== undefined && move.to !== shard.owner) {
-      past.push({ ...move, step: DONE, endedAt: now.at })
+      past.push({ ...move, endedAt: now.at, isSuperseded: move.step < SERVING })
+      active.delete(shard.shard)
       move = undefined
     }
     const begins = shard.phase === 'moving' || (before !== undefined && before !== shard.owner)
@@ -81,6 +100,7 @@ export function followed(moves: Moves, now: ClusterDocument): Moves {
     owners: now.shards.map((shard) => shard.owner),
     active: [...active.values()].sort((a, b) => a.shard - b.shard),
     past: past.slice(-PAST_MAX),
+    ended: moves.ended + past.length - moves.past.length,
   }
 }
 
@@ -98,6 +118,7 @@ function begun(shard: ShardDocument, from: number, now: ClusterDocument): Move {
     bytesLeft: 0,
     bytesPerSecond: 0,
     endedAt: null,
+    isSuperseded: false,
   }
 }
 

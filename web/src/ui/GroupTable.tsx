@@ -1,8 +1,7 @@
-import { memo } from 'react'
-import { Button, Menu, MenuItem, MenuTrigger, Popover } from 'react-aria-components'
 import type { Finding, GroupDocument, NodeDocument } from '../model/documents'
 import { bytes, count } from '../model/format'
-import { cellOf, groupBadge, groupName, shardsByGroup } from '../model/view'
+import { cellOf, groupBadge, shardsByGroup } from '../model/view'
+import { GroupMenu } from './ActionsMenu'
 import { useActing } from './acting'
 import { BadgeView, GroupName, Scroller } from './parts'
 import { useKnown } from './store'
@@ -13,6 +12,7 @@ const LAG_MANY = 100 // a smaller lag is normal for entries in flight
 export function GroupTable() {
   const now = useKnown((state) => state.cluster)!
   const shards = shardsByGroup(now)
+  const mayAct = useActing() !== null
   return (
     <Scroller label="Table of groups and replicas" tall>
       <table className="groups">
@@ -25,9 +25,11 @@ export function GroupTable() {
               </th>
             ))}
             <th scope="col" className="number">Shards</th>
-            <th scope="col">
-              <span className="unseen">Actions</span>
-            </th>
+            {mayAct && (
+              <th scope="col">
+                <span className="unseen">Actions</span>
+              </th>
+            )}
           </tr>
         </thead>
         <tbody>
@@ -46,9 +48,11 @@ export function GroupTable() {
                 </td>
               ))}
               <td className="number">{group.gid === 0 ? '' : count(shards.get(group.gid)?.length ?? 0)}</td>
-              <td className="number">
-                <GroupMenu gid={group.gid} takesPart={now.config.groups.includes(group.gid)} />
-              </td>
+              {mayAct && (
+                <td className="number">
+                  <GroupMenu gid={group.gid} takesPart={now.config.groups.includes(group.gid)} />
+                </td>
+              )}
             </tr>
           ))}
         </tbody>
@@ -85,34 +89,3 @@ function Replica({ group, node }: { group: GroupDocument; node: NodeDocument }) 
     </div>
   )
 }
-
-const GroupMenu = memo(function GroupMenu({ gid, takesPart }: { gid: number; takesPart: boolean }) {
-  const act = useActing()
-  const live = useKnown((state) => state.connection.state === 'live')
-  const items = [
-    { id: 'transfer', name: 'Transfer leadership…' },
-    ...(gid > 0 && takesPart ? [{ id: 'move', name: 'Move a shard to this group…' }, { id: 'leave', name: 'Remove from configuration…' }] : []),
-    ...(gid > 0 && !takesPart ? [{ id: 'join', name: 'Add to configuration…' }] : []),
-  ]
-  return (
-    <MenuTrigger>
-      <Button className="button icon quiet" aria-label={`Actions on ${groupName(gid)}`} isDisabled={!live}>
-        <svg viewBox="0 0 16 16" width="16" height="16" fill="currentColor" aria-hidden="true">
-          <circle cx="3" cy="8" r="1.5" />
-          <circle cx="8" cy="8" r="1.5" />
-          <circle cx="13" cy="8" r="1.5" />
-        </svg>
-      </Button>
-      <Popover className="popover" placement="bottom end">
-        <Menu
-          className="menu"
-          aria-label={`Actions on ${groupName(gid)}`}
-          items={items}
-          onAction={(key) => act(String(key) as 'move', { gid })}
-        >
-          {(item) => <MenuItem id={item.id}>{item.name}</MenuItem>}
-        </Menu>
-      </Popover>
-    </MenuTrigger>
-  )
-})

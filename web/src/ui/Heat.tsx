@@ -3,7 +3,9 @@ import { ToggleButton, ToggleButtonGroup } from 'react-aria-components'
 import { hot, usage } from '../api/usage'
 import { bytesOf } from '../model/bytes'
 import { type Heat, loadHeat, sizeHeat } from '../model/heat'
-import { type Load, type Report, TRAFFIC_MS, useReport } from './report'
+import { readablePrefixes } from '../model/permissions'
+import { type Load, type Report, ReportError, TRAFFIC_MS, useReport } from './report'
+import { useUser } from './user'
 
 const COLORINGS = { group: 'Group', load: 'Load', size: 'Size' } as const
 export type Coloring = keyof typeof COLORINGS
@@ -21,6 +23,9 @@ export function useHeat(coloring: Coloring, shards: number): Report<Heat> {
 }
 
 export function ColoringToggles({ value, onChange }: { value: Coloring; onChange: (value: Coloring) => void }) {
+  const user = useUser()
+  const mayScan = user !== null && readablePrefixes(user).includes('') // measuring a shard reads keys of every prefix
+  const offered = Object.entries(COLORINGS).filter(([id]) => id !== 'size' || mayScan)
   return (
     <ToggleButtonGroup
       className="toggles"
@@ -29,7 +34,7 @@ export function ColoringToggles({ value, onChange }: { value: Coloring; onChange
       selectedKeys={[value]}
       onSelectionChange={(keys) => onChange([...keys][0] as Coloring)}
     >
-      {Object.entries(COLORINGS).map(([id, name]) => (
+      {offered.map(([id, name]) => (
         <ToggleButton key={id} id={id} className="toggle">
           {name}
         </ToggleButton>
@@ -42,6 +47,7 @@ export function HeatLegend({ heat }: { heat: Report<Heat> }) {
   if (heat.value === null) return <Pending error={heat.error} />
   return (
     <>
+      <ReportError report={heat} />
       <ul className="legend" aria-label="Color scale">
         {heat.value.labels.map((label, level) => (
           <li key={level}>

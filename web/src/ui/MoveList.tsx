@@ -1,7 +1,8 @@
 import { ProgressBar } from 'react-aria-components'
-import { bytes, duration, timeOfDay } from '../model/format'
-import { DONE, type Move, sentence, STEPS } from '../model/moves'
+import { bytes, duration, listed, timeOfDay } from '../model/format'
+import { awaited, DONE, type Move, sentence, STEPS } from '../model/moves'
 import { GroupName } from './parts'
+import { useKnown } from './store'
 
 /** Lists the migrations in progress and their current steps. */
 export function MoveList({ moves, brief = false }: { moves: readonly Move[]; brief?: boolean }) {
@@ -19,11 +20,18 @@ export function MoveList({ moves, brief = false }: { moves: readonly Move[]; bri
             {({ percentage }) => <div className="progress-fill" style={{ width: `${percentage}%` }} />}
           </ProgressBar>
           {!brief && <Steps move={move} />}
-          <p className="soft small">{brief ? `${STEPS[move.step]?.name}: ${STEPS[move.step]?.what}` : remaining(move)}</p>
+          <Status move={move} brief={brief} />
         </li>
       ))}
     </ul>
   )
+}
+
+function Status({ move, brief }: { move: Move; brief: boolean }) {
+  const now = useKnown((state) => state.cluster)!
+  const groups = awaited(move, now).map((gid) => `group ${gid}`)
+  if (groups.length > 0) return <p className="warning small">Waiting for {listed(groups)} to elect a leader.</p>
+  return <p className="soft small">{brief ? `${STEPS[move.step]?.name}: ${STEPS[move.step]?.what}` : remaining(move)}</p>
 }
 
 function Title({ move }: { move: Move }) {
@@ -65,7 +73,7 @@ function remaining(move: Move): string {
   return `${what}; ${done}, ${bytes(move.bytesLeft)} remaining (about ${duration(Math.ceil(move.bytesLeft / move.bytesPerSecond))}).`
 }
 
-/** Lists the migrations that finished while the page was open, newest first. */
+/** Lists migrations that ended while the page was open, newest first. */
 export function PastMoves({ moves }: { moves: readonly Move[] }) {
   return (
     <ul className="past">
@@ -75,7 +83,7 @@ export function PastMoves({ moves }: { moves: readonly Move[] }) {
             {timeOfDay(move.endedAt ?? '')}
           </time>
           <Title move={move} />
-          <span className="soft small">{took(move)}</span>
+          <span className="soft small">{move.isSuperseded ? 'reassigned before it arrived' : took(move)}</span>
         </li>
       ))}
     </ul>

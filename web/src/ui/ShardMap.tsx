@@ -3,6 +3,7 @@ import type { ShardDocument } from '../model/documents'
 import { plural } from '../model/format'
 import { moved } from '../model/grid'
 import type { Heat } from '../model/heat'
+import { isServed } from '../model/moves'
 import { groupColour, shardsByGroup } from '../model/view'
 import { GroupName } from './parts'
 import { useKnown } from './store'
@@ -17,7 +18,8 @@ type Props = { label: string; selected?: number | null; onSelect?: (shard: numbe
  * tracked by a single `aria-activedescendant` attribute on the list.
  */
 export function ShardMap({ label, selected = null, onSelect, heat = null }: Props) {
-  const shards = useKnown((state) => state.cluster!.shards)
+  const now = useKnown((state) => state.cluster)!
+  const { shards } = now
   const active = useKnown((state) => state.moves.active)
   const moves = new Map(active.map((move) => [move.shard, move]))
   const size = shards.length <= 128 ? 'tiles-large' : shards.length <= 384 ? 'tiles-middle' : 'tiles-small'
@@ -52,7 +54,7 @@ export function ShardMap({ label, selected = null, onSelect, heat = null }: Prop
             id={`${id}-${shard.shard}`}
             shard={shard.shard}
             owner={shard.owner}
-            phase={shard.phase}
+            served={isServed(shard, now)}
             level={heat?.tiles[shard.shard]?.level ?? null}
             figure={heat?.tiles[shard.shard]?.figure ?? null}
             from={move?.from ?? null}
@@ -78,7 +80,7 @@ type TileProps = {
   id: string
   shard: number
   owner: number | null
-  phase: ShardDocument['phase']
+  served: boolean
   level: number | null // null if tiles are colored by group
   figure: string | null
   from: number | null
@@ -89,21 +91,21 @@ type TileProps = {
 }
 
 const Tile = memo(
-  function Tile({ id, shard, owner, phase, level, figure, from, share, here, selected, choose }: TileProps) {
+  function Tile({ id, shard, owner, served, level, figure, from, share, here, selected, choose }: TileProps) {
     const classes = [
       'tile',
       level === null ? groupColour(owner) : `heat${level}`,
       share !== null && level === null && 'tile-moving',
-      phase === 'unknown' && 'tile-unknown',
+      !served && 'tile-unserved',
       choose !== null && 'tile-choice',
       here && 'tile-here',
     ]
     const style = share === null ? undefined : ({ '--share': `${share}%` } as CSSProperties)
     const choosing = choose === null ? {} : { role: 'option', 'aria-selected': selected === true, onClick: () => choose(shard) }
     return (
-      <li id={id} className={classes.filter(Boolean).join(' ')} style={style} title={figure ?? undefined} {...choosing}>
-        {from !== null && level === null && <span className={`tile-from ${groupColour(from)}`} />}
-        <span className="unseen">{nameOf({ shard, owner, phase }, from) + (figure === null ? '' : `, ${figure}`)}</span>
+      <li id={id} className={classes.filter(Boolean).join(' ')} style={style} title={served ? (figure ?? undefined) : 'Not served'} {...choosing}>
+        {from !== null && level === null && served && <span className={`tile-from ${groupColour(from)}`} />}
+        <span className="unseen">{nameOf({ shard, owner }, from, served) + (figure === null ? '' : `, ${figure}`)}</span>
         <span className="tile-shard" aria-hidden="true">
           {shard}
         </span>
@@ -116,14 +118,11 @@ const Tile = memo(
   // Ignore `choose`: it is a new but equivalent function on every render.
   (before, after) => KEYS.every((key) => before[key] === after[key]),
 )
-const KEYS = ['id', 'shard', 'owner', 'phase', 'level', 'figure', 'from', 'share', 'here', 'selected'] as const
+const KEYS = ['id', 'shard', 'owner', 'served', 'level', 'figure', 'from', 'share', 'here', 'selected'] as const
 
-export function nameOf({ shard, owner, phase }: Pick<ShardDocument, 'shard' | 'owner' | 'phase'>, from: number | null): string {
-  const name = `Shard ${shard}`
-  if (from !== null) return `${name}, migrating from group ${from} to group ${owner}`
-  if (owner === null) return `${name}, unassigned`
-  const place = `${name}, group ${owner}`
-  return phase === 'unknown' ? `${place}, state unknown: not reported by any leader` : place
+export function nameOf({ shard, owner }: Pick<ShardDocument, 'shard' | 'owner'>, from: number | null, served: boolean): string {
+  const place = from !== null ? `migrating from group ${from} to group ${owner}` : owner === null ? 'unassigned' : `group ${owner}`
+  return `Shard ${shard}, ${place}${served ? '' : ', not served'}`
 }
 
 const LEGEND_MAX = 12
@@ -131,14 +130,21 @@ const LEGEND_MAX = 12
 export function Legend() {
   const now = useKnown((state) => state.cluster)!
   const groups = [...shardsByGroup(now)]
+  const unserved = now.shards.filter((shard) => !isServed(shard, now)).length
   return (
     <ul className="legend" aria-label="Group colors">
       {groups.slice(0, LEGEND_MAX).map(([gid, shards]) => (
         <li key={gid ?? 'nobody'}>
-          <GroupName gid={gid} /> <span className="soft">{plural(shards.length, 'shard')}</span>
+          <GroupName gid={gid} /> <span className="soft">({plural(shards.length, 'shard')})</span>
         </li>
       ))}
       {groups.length > LEGEND_MAX && <li className="soft">and {groups.length - LEGEND_MAX} more; colors repeat every 10 groups</li>}
+      {unserved > 0 && (
+        <li>
+          <span className="swatch tile-unserved" aria-hidden="true" />
+          Not served <span className="soft">({plural(unserved, 'shard')})</span>
+        </li>
+      )}
     </ul>
   )
 }

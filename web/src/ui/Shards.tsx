@@ -1,7 +1,9 @@
 import { useState } from 'react'
 import { Button } from 'react-aria-components'
+import { isPossible } from '../model/actions'
 import type { ShardDocument } from '../model/documents'
-import { ranges } from '../model/format'
+import { count, ranges } from '../model/format'
+import { isServed, type Move } from '../model/moves'
 import { shardsByGroup } from '../model/view'
 import { useActing } from './acting'
 import { type Coloring, ColoringToggles, HeatLegend, useHeat } from './Heat'
@@ -12,12 +14,16 @@ import { useKnown } from './store'
 
 const MOVES_MAX = 8
 
+/** Descriptions of the phases whose names do not say whether the group serves the shard. */
+const PHASES: Record<string, string> = { moving: 'serving until the migration finishes', leaving: 'frozen', arriving: 'receiving' }
+
 export function Shards() {
   const now = useKnown((state) => state.cluster)!
   const moves = useKnown((state) => state.moves)
   const [selected, select] = useState<number | null>(null)
   const [coloring, setColoring] = useState<Coloring>('group')
   const heat = useHeat(coloring, now.config.shards)
+  const mayMove = useActing() !== null && isPossible('move', now)
   const shard = selected === null ? undefined : now.shards[selected]
   return (
     <>
@@ -27,9 +33,9 @@ export function Shards() {
           <ShardMap label={`Shards by ${coloring}: select one for details`} selected={selected} onSelect={select} heat={heat.value} />
           {coloring === 'group' ? <Legend /> : <HeatLegend heat={heat} />}
           {shard === undefined ? (
-            <p className="soft small">Select a shard to see its location or move it.</p>
+            <p className="soft small">Select a shard to see its location{mayMove && ' or move it'}.</p>
           ) : (
-            <Detail shard={shard} figure={heat.value?.tiles[shard.shard]?.figure} />
+            <Detail shard={shard} mayMove={mayMove} figure={heat.value?.tiles[shard.shard]?.figure} />
           )}
         </Panel>
         <div className="stack">
@@ -42,13 +48,12 @@ export function Shards() {
             )}
             {moves.active.length > 0 && <MoveList moves={moves.active.slice(0, MOVES_MAX)} />}
             {moves.active.length > MOVES_MAX && <p className="soft small">And {moves.active.length - MOVES_MAX} more.</p>}
-            {moves.past.length > 0 && (
-              <>
-                <h3>Completed</h3>
-                <Scroller label="Completed migrations" tall>
-                  <PastMoves moves={moves.past} />
-                </Scroller>
-              </>
+            <Ended title="Completed" moves={moves.past.filter((move) => !move.isSuperseded)} />
+            <Ended title="Superseded" moves={moves.past.filter((move) => move.isSuperseded)} />
+            {moves.ended > moves.past.length && (
+              <p className="soft small">
+                Only the newest {moves.past.length} of {count(moves.ended)} ended migrations are listed.
+              </p>
             )}
           </Panel>
           <Panel title="By group" id="by-group">
@@ -71,7 +76,20 @@ export function Shards() {
   )
 }
 
-function Detail({ shard, figure }: { shard: ShardDocument; figure: string | undefined }) {
+function Ended({ title, moves }: { title: string; moves: readonly Move[] }) {
+  if (moves.length === 0) return null
+  return (
+    <>
+      <h3>{title}</h3>
+      <Scroller label={`${title} migrations`} tall>
+        <PastMoves moves={moves} />
+      </Scroller>
+    </>
+  )
+}
+
+function Detail({ shard, mayMove, figure }: { shard: ShardDocument; mayMove: boolean; figure: string | undefined }) {
+  const served = useKnown((state) => isServed(shard, state.cluster!))
   const act = useActing()
   const move = useKnown((state) => state.moves.active.find((each) => each.shard === shard.shard))
   const live = useKnown((state) => state.connection.state === 'live')
@@ -79,18 +97,20 @@ function Detail({ shard, figure }: { shard: ShardDocument; figure: string | unde
     <div className="detail" role="group" aria-label={`Shard ${shard.shard}`}>
       <div>
         <p>
-          <strong>{nameOf(shard, move?.from ?? null)}</strong>
+          <strong>{nameOf(shard, move?.from ?? null, served)}</strong>
           {figure !== undefined && `: ${figure}`}
         </p>
         <p className="soft small">
           {shard.holders.length === 0
             ? 'No group leader reports this shard.'
-            : shard.holders.map((held) => `group ${held.gid}: ${held.phase}${held.progress === '' ? '' : ` (${held.progress})`}`).join(', ')}
+            : shard.holders.map((held) => `group ${held.gid}: ${PHASES[held.phase] ?? held.phase}${held.progress === '' ? '' : ` (${held.progress})`}`).join(', ')}
         </p>
       </div>
-      <Button className="button" isDisabled={!live} onPress={() => act('move', { shard: shard.shard })}>
-        Move shard {shard.shard}…
-      </Button>
+      {mayMove && (
+        <Button className="button" isDisabled={!live} onPress={() => act?.('move', { shard: shard.shard })}>
+          Move shard {shard.shard}…
+        </Button>
+      )}
     </div>
   )
 }

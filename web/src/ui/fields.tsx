@@ -1,22 +1,27 @@
 import { type ClipboardEventHandler, type ReactNode, useId } from 'react'
 import { Checkbox } from 'react-aria-components'
 
+export type Option = { value: string; text: string; isDisabled?: boolean }
+
 type SelectProps = {
   label: string
   value: string
-  options: readonly { value: string; text: string }[]
+  options: readonly Option[]
+  /** The text for a value that is no longer among the options. Without an option, the browser would show another value. */
+  absent?: string
   onChange: (value: string) => void
 }
 
 /** A native select element, which works best with touch, keyboards and screen readers. */
-export function Select({ label, value, options, onChange }: SelectProps) {
+export function Select({ label, value, options, absent = value, onChange }: SelectProps) {
+  const shown = options.some((option) => option.value === value) ? options : [{ value, text: absent, isDisabled: true }, ...options]
   const id = useId()
   return (
     <div className="field">
       <label htmlFor={id}>{label}</label>
       <select id={id} value={value} onChange={(event) => onChange(event.target.value)}>
-        {options.map((option) => (
-          <option key={option.value} value={option.value}>
+        {shown.map((option) => (
+          <option key={option.value} value={option.value} disabled={option.isDisabled}>
             {option.text}
           </option>
         ))}
