@@ -20,7 +20,6 @@ from raft.disk.leveldb_binding import binding
 from raft.disk.process import error_text, is_damage
 from raft.disk.state_rows import rows_prefix
 from raft.errors import StorageFailed
-from raft.host.background import cancel_and_wait, start_background_task
 from raft.types import GroupId
 from shardctrler.types import ShardId
 from shardkv.common.types import Generation
@@ -44,7 +43,7 @@ def start_of_shard(disk: LevelDB, gid: GroupId, shard: ShardId) -> bytes:
 
 
 class BackgroundCheck:
-    """One pass over the data database, from `start` until it is complete or closed.
+    """One pass over the data database.
 
     Args:
         gids: The groups that have a replica here.
@@ -58,16 +57,9 @@ class BackgroundCheck:
         self._gids = gids
         self._monitor = monitor
         self._advice = Advice(advice)
-        self._task: asyncio.Task[None] | None = None
 
-    def start(self, position: bytes) -> None:
+    async def run(self, position: bytes) -> None:
         """Verify the rows from `position` to the end, and then those before it."""
-        self._task = start_background_task(self._run(position), "failed to verify the data")
-
-    async def close(self) -> None:
-        await cancel_and_wait(self._task)
-
-    async def _run(self, position: bytes) -> None:
         await asyncio.sleep(DELAY_SECONDS)
         try:
             await self._verify_range(position, LAST_KEY)

@@ -32,6 +32,7 @@ from raft.disk.memory import MemoryDisk, MemorySlot
 from raft.disk.process import is_leveldb_inherited
 from raft.disk.records import REJOIN_ADVICE, NodeIdentity
 from raft.errors import BindingMissing, DataInUse, RaftError, StorageFailed
+from raft.host.background import cancel_and_wait, start_background_task
 from raft.host.frames import FrameCodec
 from raft.host.host import CompactionConfig, Host
 from raft.host.sender import FrameSender
@@ -336,7 +337,9 @@ async def _open_locked(
             internals_of(node.store).compactor = partial(compact_embedded, compactor)
             closing.push_async_callback(_checkpoint, failures.host, databases)
             if not databases.are_rows_verified:
-                closing.push_async_callback(_start_check(directory, databases, nshards).close)
+                closing.push_async_callback(
+                    cancel_and_wait, _start_check(directory, databases, nshards)
+                )
         yield node
     finally:
         await run_shielded(closing.aclose())  # a half-closed store could not be reopened
@@ -344,12 +347,12 @@ async def _open_locked(
 
 def _start_check(
     directory: Path, databases: node_directory.NodeDatabases, nshards: int
-) -> BackgroundCheck:
+) -> asyncio.Task[None]:
     """Start verifying the rows that opening has skipped."""
     disk, advice = databases.data_disk, f"Close the store, and {_restore_advice(directory)}"
     check = BackgroundCheck(disk, (CONTROLLER, GROUP), databases.monitor, advice)
-    check.start(start_of_shard(disk, GROUP, ShardId(secrets.randbelow(nshards))))
-    return check
+    position = start_of_shard(disk, GROUP, ShardId(secrets.randbelow(nshards)))
+    return start_background_task(check.run(position), "failed to verify the data")
 
 
 async def _checkpoint(host: Host, databases: node_directory.NodeDatabases) -> None:

@@ -12,7 +12,6 @@ from collections.abc import Callable, Sequence
 from datetime import UTC, datetime
 from typing import Any, Final
 
-from raft.host.background import cancel_and_wait, start_supervised_task
 from shardkv.diagnosis.survey import call_nodes
 from shardkv.http.cluster import latencies
 from shardkv.http.cluster_events import MonitorContext
@@ -36,15 +35,6 @@ class LoadHistory:
         self._context = context
         self._wall_clock = wall_clock
         self._samples: deque[tuple[int, NodeLoad]] = deque(maxlen=STEPS_MAX + 1)
-        self._task: asyncio.Task[None] | None = None
-
-    def start(self) -> None:
-        self._task = start_supervised_task(
-            self._run, "the node has stopped recording its load history"
-        )
-
-    async def close(self) -> None:
-        await cancel_and_wait(self._task)
 
     def local_samples(self) -> tuple[LoadSample, ...]:
         step = self._current_step()
@@ -65,7 +55,7 @@ class LoadHistory:
     def _current_step(self) -> int:
         return int(self._wall_clock()) // STEP_SECONDS
 
-    async def _run(self) -> None:
+    async def run(self) -> None:
         while True:
             self._samples.append((self._current_step(), self._context.load()))
             await asyncio.sleep(STEP_SECONDS - self._wall_clock() % STEP_SECONDS)

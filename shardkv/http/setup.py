@@ -1,5 +1,6 @@
 """Assembly of a node's HTTP stack: the handlers' state, the application and the server."""
 
+import asyncio
 import logging
 import ssl
 from collections.abc import Callable
@@ -8,6 +9,7 @@ from functools import partial
 
 from labrpc.errors import CannotListen
 from labrpc.grpc.addresses import check_bindable, listen_when_free
+from raft.host.background import cancel_and_wait, start_supervised_task
 from shardkv.http.admission import HttpAdmission
 from shardkv.http.app import App
 from shardkv.http.authentication import RequestAuthenticator
@@ -51,6 +53,7 @@ class NodeHttp(HttpState):
         super().__init__(config, node, ui_sessions, clock, wall_clock, warnings)
         self._tls = tls
         self._logins = logins
+        self._sampling: asyncio.Task[None] | None = None
         self.app = App(ROUTES, self, RequestAuthenticator(logins, ui_sessions))
 
     async def start(self) -> None:
@@ -80,7 +83,7 @@ class NodeHttp(HttpState):
         self.monitor = ClusterMonitor(context, self._timestamp)
         self.monitor.start()
         self.history = LoadHistory(context, self.wall_clock)
-        self.history.start()
+        self._sampling = start_supervised_task(self.history.run, "the load history has stopped")
 
     def load_samples(self) -> tuple[LoadSample, ...]:
         """Return the load history of this node alone."""
@@ -89,8 +92,7 @@ class NodeHttp(HttpState):
     async def close(self) -> None:
         for watch in list(self.open_watches):  # Shutdown must not wait for their streams.
             await watch.aclose()
-        if self.history is not None:
-            await self.history.close()
+        await cancel_and_wait(self._sampling)
         if self.monitor is not None:
             await self.monitor.close()
         if self.server is not None:

@@ -58,7 +58,7 @@ from shardkv.node.debt_reports import DebtReporter
 from shardkv.node.file_gc import FileGarbageCollector
 from shardkv.node.index_suspension import IndexSuspender
 from shardkv.node.local_reads import LocalReads
-from shardkv.node.registration import Registrar, redirect_to_controller
+from shardkv.node.registration import keep_registered, redirect_to_controller
 from shardkv.node.stored_sizes import StoredSizes
 from shardkv.protocol.admin import ShardStatus
 from shardkv.protocol.kv import KV_TXN
@@ -201,9 +201,9 @@ class GroupServices:
         previous_controller.serve(self.transport, self.reads.view)
         self.recovery.serve(self.transport)
         self.feed.start()
-        registrar = Registrar(self.host, self.feed, self.client, self._addresses)
+        register = partial(keep_registered, self.host, self.feed, self.client, self._addresses)
         self._registering = start_supervised_task(
-            registrar.run, "registration with the controller failed"
+            register, "registration with the controller failed"
         )
         self._debt_reporter.start()
         self.cluster_level.start()

@@ -30,62 +30,50 @@ STARTUP_POLL_SECONDS: Final = 0.05
 """Interval at which a starting node checks for its first view from the controller."""
 
 
-class Registrar:
-    """Keeps this node's entries in the directory up to date while `run` is running."""
+async def keep_registered(
+    host: Host, feed: ConfigFeed, client: ControllerClient, addresses: NodeAddresses
+) -> None:
+    """Keep this node's entries in the directory up to date, until canceled."""
+    while True:
+        view = feed.view
+        if view is not None:
+            try:
+                if view.directory.nodes.get(host.node) != addresses:
+                    await client.register_node(host.node, addresses)
+                await _report_members(host, client, view.directory)
+            except ShardCtrlerError as error:  # the next comparison retries
+                log.debug("failed to report to the controller: %s", error)
+        await asyncio.sleep(STARTUP_POLL_SECONDS if view is None else REPORT_SECONDS)
 
-    def __init__(
-        self,
-        host: Host,
-        feed: ConfigFeed,
-        client: ControllerClient,
-        addresses: NodeAddresses,
-    ) -> None:
-        self._host = host
-        self._feed = feed
-        self._client = client
-        self._addresses = addresses
 
-    async def run(self) -> None:
-        while True:
-            view = self._feed.view
-            if view is not None:
-                try:
-                    await self._sync_directory(view.directory)
-                except ShardCtrlerError as error:  # the next comparison retries
-                    log.debug("failed to report to the controller: %s", error)
-            await asyncio.sleep(STARTUP_POLL_SECONDS if view is None else REPORT_SECONDS)
+async def _report_members(host: Host, client: ControllerClient, directory: Directory) -> None:
+    for gid, replica in list(host.replicas.items()):
+        known = directory.groups.get(gid)
+        if known is None or not replica.is_leader or known.uuid != replica.record.uuid:
+            continue
+        version = replica.core.log.membership_index
+        if version > replica.core.commit or version <= known.version:
+            continue  # uncommitted, or already reported
+        members = _members(gid, replica, directory)
+        if {member.node for member in known.members} != {member.node for member in members}:
+            await client.update_members(gid, version, members, uuid=replica.record.uuid)
 
-    async def _sync_directory(self, directory: Directory) -> None:
-        if directory.nodes.get(self._host.node) != self._addresses:
-            await self._client.register_node(self._host.node, self._addresses)
-        for gid, replica in list(self._host.replicas.items()):
-            known = directory.groups.get(gid)
-            if known is None or not replica.is_leader or known.uuid != replica.record.uuid:
-                continue
-            version = replica.core.log.membership_index
-            if version > replica.core.commit or version <= known.version:
-                continue  # uncommitted, or already reported
-            members = self._members(gid, replica, directory)
-            if {member.node for member in known.members} != {member.node for member in members}:
-                await self._client.update_members(gid, version, members, uuid=replica.record.uuid)
 
-    def _members(
-        self, gid: GroupId, replica: Replica, directory: Directory
-    ) -> tuple[GroupMember, ...]:
-        """Return the voters with the registered client addresses of their nodes.
+def _members(gid: GroupId, replica: Replica, directory: Directory) -> tuple[GroupMember, ...]:
+    """Return the voters with the registered client addresses of their nodes.
 
-        They are reported under a version: the log index of the membership entry or, if that entry
-        was compacted, the last compacted index. The version increases with every change, whichever
-        replica reports it, because a change is appended after all committed entries and only
-        committed entries are compacted.
-        """
-        known = {member.node: member.address for member in directory.members(gid)}
-        return tuple(
-            GroupMember(voter.node, directory.nodes[voter.node].client)
-            if voter.node in directory.nodes
-            else GroupMember(voter.node, known.get(voter.node, ""))
-            for voter in replica.core.membership.voters
-        )
+    They are reported under a version: the log index of the membership entry or, if that entry
+    was compacted, the last compacted index. The version increases with every change, whichever
+    replica reports it, because a change is appended after all committed entries and only
+    committed entries are compacted.
+    """
+    known = {member.node: member.address for member in directory.members(gid)}
+    return tuple(
+        GroupMember(voter.node, directory.nodes[voter.node].client)
+        if voter.node in directory.nodes
+        else GroupMember(voter.node, known.get(voter.node, ""))
+        for voter in replica.core.membership.voters
+    )
 
 
 def redirect_to_controller(transport: Transport, client: ControllerClient, own: Address) -> None:

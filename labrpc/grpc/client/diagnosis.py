@@ -13,7 +13,7 @@ import asyncio
 import logging
 import re
 import ssl
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Collection, Mapping
 from typing import Final
 
 from labrpc.errors import Unreachable
@@ -141,56 +141,23 @@ def certificate_problem(error: ssl.SSLCertVerificationError) -> str:
     return next(problems, f"is invalid: {message}")
 
 
-class ConnectionDiagnoser:
-    """A background task that logs why a transport cannot connect to its peers.
-
-    Each reason is logged once, until it changes.
+async def log_failures(
+    missing: Collection[Address], tls: Tls | None, logged: Mapping[Address, str]
+) -> dict[Address, str]:
+    """Log why there is no connection to each of these addresses, and return the reasons.
 
     Args:
-        missing: Returns the addresses that should be connected but are not.
-        refresh: Awaited before each check.
+        logged: The previous result. A reason is logged again only after it has changed.
     """
-
-    def __init__(
-        self,
-        tls: Tls | None,
-        missing: Callable[[], Iterable[Address]],
-        refresh: Callable[[], Awaitable[None]],
-    ) -> None:
-        self._tls = tls
-        self._disconnected = missing
-        self._refresh = refresh
-        self._reported: dict[Address, str] = {}
-        self._task: asyncio.Task[None] | None = None
-
-    def start(self) -> None:
-        """Start the periodic checks, unless they are already running."""
-        if self._task is None:
-            self._task = asyncio.get_running_loop().create_task(self._run())
-
-    async def close(self) -> None:
-        if self._task is not None:
-            self._task.cancel()
-            await asyncio.gather(self._task, return_exceptions=True)
-
-    async def _run(self) -> None:
-        while True:
-            await asyncio.sleep(CHECK_SECONDS)
-            await self._refresh()
-            missing = sorted(set(self._disconnected()))
-            for address in [known for known in self._reported if known not in missing]:
-                del self._reported[address]
-            for address in missing:
-                await self._check_address(address)
-
-    async def _check_address(self, address: Address) -> None:
+    reasons = {}
+    for address in sorted(missing):
         try:
-            reason = await diagnose(address, self._tls)
+            reason = await diagnose(address, tls)
         except Exception as error:
-            # For example, a certificate rotation has replaced only some of the files. This task
-            # must continue, because `refresh` reconnects with the new certificates once all are in
-            # place.
+            # For example, a certificate rotation has replaced only some of the files. The caller
+            # must continue, because it reconnects with the new certificates once all are in place.
             reason = f"could not determine the cause: {str(error) or repr(error)}"
-        if reason and reason != self._reported.get(address):
+        if reason and reason != logged.get(address):
             log.warning("cannot connect to %s: %s", address, reason)
-        self._reported[address] = reason
+        reasons[address] = reason
+    return reasons

@@ -180,9 +180,9 @@ def test_background_check_raises_an_alarm(store, prompt_check, monkeypatch, dama
     damage(store)
     monkeypatch.setattr(embedded.secrets, "randbelow", lambda _: shard)
     monitors = []
-    start = BackgroundCheck.start
+    run = BackgroundCheck.run
     monkeypatch.setattr(
-        BackgroundCheck, "start", lambda self, at: (monitors.append(self._monitor), start(self, at))
+        BackgroundCheck, "run", lambda self, at: monitors.append(self._monitor) or run(self, at)
     )
 
     async def scenario() -> None:
