@@ -13,6 +13,7 @@ from raft.host.background import cancel_and_wait
 from shardctrler.types import CONTROLLER
 from shardkv.cli.backup_settings import fetch_settings, report_omissions
 from shardkv.cli.connection import connect_cluster
+from shardkv.cli.examples import cli_command
 from shardkv.cli.failures import Exit, refused
 from shardkv.cli.options import single_option
 from shardkv.cli.output import note
@@ -47,18 +48,15 @@ ACTIONS: Final = {"verify": ("DIR",), "list": ("DIR",), "extract": ("DIR", "NEW_
 """The arguments of each action."""
 
 
-@click.command(
-    epilog="""\b
-Examples:
-  shardkv backup ./backup-1
-  shardkv backup ./backup-1 --rate 8 --wait 120
-  shardkv backup ./backups --keep 7
-  shardkv backup verify ./backup-1
-  shardkv backup ./history --follow --keep-days 7
-  shardkv backup s3://bucket/history --follow
-  shardkv backup list ./history
-  shardkv backup extract ./history ./backup-2 --at '14:03 UTC'
-"""
+@cli_command(
+    "shardkv backup ./backup-1",
+    "shardkv backup ./backup-1 --rate 8 --wait 120",
+    "shardkv backup ./backups --keep 7",
+    "shardkv backup verify ./backup-1",
+    "shardkv backup ./history --follow --keep-days 7",
+    "shardkv backup s3://bucket/history --follow",
+    "shardkv backup list ./history",
+    "shardkv backup extract ./history ./backup-2 --at '14:03 UTC'",
 )
 @click.argument("words", nargs=-1, required=True, metavar="[verify|list|extract] DIR [NEW_DIR]")
 @click.option(

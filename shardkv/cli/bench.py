@@ -20,6 +20,7 @@ from typing import Any, Final, Protocol
 
 import click
 
+from shardkv.cli.examples import cli_command
 from shardkv.cli.failures import Interrupted, report_for, usage_error
 from shardkv.cli.options import single_option
 from shardkv.cli.output import print_json
@@ -243,14 +244,11 @@ class FractionType(ParsedType[float]):
         return share
 
 
-@click.command(
-    epilog="""\b
-Examples:
-  shardkv bench                               # puts: 1, 10 and 100 clients
-  shardkv bench --gets 1 --clients 100        # linearizable gets
-  shardkv bench --gets 0.95 --clients 500 --processes 2 --seconds 10
-  shardkv bench --json
-"""
+@cli_command(
+    "shardkv bench                               # puts: 1, 10 and 100 clients",
+    "shardkv bench --gets 1 --clients 100        # linearizable gets",
+    "shardkv bench --gets 0.95 --clients 500 --processes 2 --seconds 10",
+    "shardkv bench --json",
 )
 @click.option(
     "--clients",

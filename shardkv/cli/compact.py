@@ -5,6 +5,7 @@ from functools import partial
 import click
 
 from shardkv.cli.connection import ClusterConnection, on_cluster
+from shardkv.cli.examples import cli_command
 from shardkv.cli.failures import Exit
 from shardkv.cli.output import note, print_json
 from shardkv.cluster.admin.compaction import NodeCompaction, compact_nodes, compaction_report
@@ -15,12 +16,9 @@ from shardkv.protocol.admin import COMPACT_SECONDS
 from shardkv.util.text import byte_size
 
 
-@click.command(
-    epilog="""\b
-Examples:
-  shardkv ctl compact
-  shardkv ctl compact n2 --json
-"""
+@cli_command(
+    "shardkv ctl compact",
+    "shardkv ctl compact n2 --json",
 )
 @click.argument("nodes", nargs=-1, metavar="[NODE]...")
 @on_cluster(COMPACT_SECONDS)

@@ -14,6 +14,7 @@ from shardkv.cli.connection import (
     ClusterConnection,
     on_cluster,
 )
+from shardkv.cli.examples import cli_command
 from shardkv.cli.failures import incomplete
 from shardkv.cli.options import Switch
 from shardkv.cli.output import note
@@ -47,12 +48,9 @@ class _GroupSpecType(ParsedType[GroupSpec]):
 _dry_run_option = dry_run_option("Show which shards would move")
 
 
-@click.command(
-    epilog="""\b
-Examples:
-  shardkv ctl join 3=n4,n5,n6
-  shardkv ctl join 3=n4,n5,n6 --dry-run
-"""
+@cli_command(
+    "shardkv ctl join 3=n4,n5,n6",
+    "shardkv ctl join 3=n4,n5,n6 --dry-run",
 )
 @click.argument(
     "groups", nargs=-1, required=True, type=_GroupSpecType(), metavar="GID=NODE,NODE,..."
@@ -90,12 +88,9 @@ async def join(
     _print_number(conn, number)
 
 
-@click.command(
-    epilog="""\b
-Examples:
-  shardkv ctl leave 1
-  shardkv ctl leave 1 --dry-run
-"""
+@cli_command(
+    "shardkv ctl leave 1",
+    "shardkv ctl leave 1 --dry-run",
 )
 @click.argument("gids", nargs=-1, required=True, type=BoundedInt(0, GID_MAX), metavar="GID...")
 @_dry_run_option
@@ -117,12 +112,9 @@ async def leave(conn: ClusterConnection, gids: tuple[int, ...], dry_run: bool) -
         _print_number(conn, view.config.number)
 
 
-@click.command(
-    epilog="""\b
-Examples:
-  shardkv ctl move 17 2
-  shardkv ctl move 17 2 --dry-run
-"""
+@cli_command(
+    "shardkv ctl move 17 2",
+    "shardkv ctl move 17 2 --dry-run",
 )
 @click.argument("shard", type=BoundedInt(0, 2**31 - 1))
 @click.argument("gid", type=BoundedInt(0, GID_MAX))
@@ -140,12 +132,9 @@ async def move(conn: ClusterConnection, shard: int, gid: int, dry_run: bool) -> 
         await _reassign(conn, change)
 
 
-@click.command(
-    epilog="""\b
-Examples:
-  shardkv ctl query
-  shardkv ctl query 3 --json
-"""
+@cli_command(
+    "shardkv ctl query",
+    "shardkv ctl query 3 --json",
 )
 @click.argument("number", required=False, type=BoundedInt(0, 2**63 - 1))
 @on_cluster()
@@ -228,13 +217,10 @@ def format_ranges(numbers: tuple[int, ...]) -> str:
     return " ".join(words) or "none"
 
 
-@click.command(
-    epilog="""\b
-Examples:
-  shardkv ctl copies                 # show current and desired replica counts
-  shardkv ctl copies 3               # set it for all groups and the controller
-  shardkv ctl copies 1 --group 5     # override it for group 5
-"""
+@cli_command(
+    "shardkv ctl copies                 # show current and desired replica counts",
+    "shardkv ctl copies 3               # set it for all groups and the controller",
+    "shardkv ctl copies 1 --group 5     # override it for group 5",
 )
 @click.argument("number", required=False, type=BoundedInt(1, VOTERS_MAX))
 @click.option(
@@ -280,13 +266,10 @@ def updated_replication_factors(
     return factors._replace(overrides={**factors.overrides, group: number})
 
 
-@click.command(
-    epilog="""\b
-Examples:
-  shardkv ctl growth            # show the current mode
-  shardkv ctl growth auto       # every node gets its share of the data
-  shardkv ctl growth off        # stop rebalancing replicas and shards
-"""
+@cli_command(
+    "shardkv ctl growth            # show the current mode",
+    "shardkv ctl growth auto       # every node gets its share of the data",
+    "shardkv ctl growth off        # stop rebalancing replicas and shards",
 )
 @click.argument("when", required=False, type=Switch(on="auto", off="off"))
 @dry_run_option("Show the resulting mode")
@@ -317,12 +300,9 @@ class _Percent(BoundedInt):
         return super().parse(text.removesuffix("%"))
 
 
-@click.command(
-    epilog="""\b
-Examples:
-  shardkv ctl move-budget       # show each node's budget
-  shardkv ctl move-budget 60    # move data faster, at the cost of latency
-"""
+@cli_command(
+    "shardkv ctl move-budget       # show each node's budget",
+    "shardkv ctl move-budget 60    # move data faster, at the cost of latency",
 )
 @click.argument("percent", required=False, type=_Percent(1, 100))
 @dry_run_option("Show the current budgets")

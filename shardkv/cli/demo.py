@@ -41,6 +41,7 @@ from raft import file_checks
 from raft.host.background import cancel_and_wait
 from shardctrler.types import CONTROLLER
 from shardkv import aio
+from shardkv.cli.examples import cli_command
 from shardkv.cli.failures import Exit
 from shardkv.cli.request import BoundedInt, PathType
 from shardkv.cluster.admin.operator import Operator
@@ -798,7 +799,7 @@ async def _run(directory: Path, base_port: int, report: Callable[[str], None]) -
     return 0
 
 
-@click.command(epilog="Example: shardkv demo --keep ./demo-data")
+@cli_command("shardkv demo --keep ./demo-data")
 @click.option("--base-port", type=BoundedInt(1024, 65000), default=7900, show_default=True)
 @click.option(
     "--keep",

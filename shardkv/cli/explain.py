@@ -19,6 +19,7 @@ from shardkv.cli.connection import (
     ClusterConnection,
     on_cluster,
 )
+from shardkv.cli.examples import cli_command
 from shardkv.cli.failures import refused
 from shardkv.cli.request import print_result
 from shardkv.cluster.admin.replication_factor import spare_node_advice
@@ -432,12 +433,9 @@ UNSERVED: Final = ("unserved", "leaderless", "unknown")
 CONFIG_SECONDS: Final = 3.0
 
 
-@click.command(
-    epilog="""\b
-Examples:
-  shardkv ctl plan
-  shardkv ctl plan --json
-"""
+@cli_command(
+    "shardkv ctl plan",
+    "shardkv ctl plan --json",
 )
 @on_cluster()
 async def plan(conn: ClusterConnection) -> None:
@@ -479,14 +477,11 @@ def explain_missing_plan(found: Survey) -> str:
     return f"{name} is the controller leader but did not report its plan{why}"
 
 
-@click.command(
-    epilog="""\b
-Examples:
-  shardkv ctl explain s12        # a shard
-  shardkv ctl explain 3          # a group (or g3); 0 is the controller
-  shardkv ctl explain n2         # a node; use node:s1 if the name is ambiguous
-  shardkv ctl explain key:user/7 # the shard that owns a key
-"""
+@cli_command(
+    "shardkv ctl explain s12        # a shard",
+    "shardkv ctl explain 3          # a group (or g3); 0 is the controller",
+    "shardkv ctl explain n2         # a node; use node:s1 if the name is ambiguous",
+    "shardkv ctl explain key:user/7 # the shard that owns a key",
 )
 @click.argument("target", metavar="SHARD|GID|NODE|key:KEY")
 @on_cluster()

@@ -18,6 +18,7 @@ import click
 
 from raft import file_checks
 from shardkv.cli import output
+from shardkv.cli.examples import cli_command
 from shardkv.cli.failures import usage_error
 from shardkv.cli.options import KEY, ReadOptions, read_options, single_option
 from shardkv.cli.output import note
@@ -76,17 +77,14 @@ class _NewFile(NewFile):
                 self._created.rmdir()
 
 
-@click.command(
-    "export",
-    epilog="""\b
-Examples:
-  shardkv export user/ ./users
-  shardkv export '' ./everything
-  shardkv export '' - | gzip > everything.gz
-  shardkv export user/ users.csv --values-only
-  shardkv export user/ - --from ./backup-1 | shardkv import - --if-absent
-  shardkv import ./users/keys.jsonl --prefix copy/
-""",
+@cli_command(
+    "shardkv export user/ ./users",
+    "shardkv export '' ./everything",
+    "shardkv export '' - | gzip > everything.gz",
+    "shardkv export user/ users.csv --values-only",
+    "shardkv export user/ - --from ./backup-1 | shardkv import - --if-absent",
+    "shardkv import ./users/keys.jsonl --prefix copy/",
+    name="export",
 )
 @click.argument("prefix", type=KEY)
 @click.argument("place", type=click.UNPROCESSED, metavar="DIRECTORY|FILE|-")

@@ -12,6 +12,7 @@ import click
 
 from raft import file_checks
 from shardkv.cli import output
+from shardkv.cli.examples import cli_command
 from shardkv.cli.failures import refused, usage_error
 from shardkv.cli.file_transfer import (
     PIECE_BYTES,
@@ -49,8 +50,11 @@ STEP_SECONDS: Final = 60.0
 """Default `--timeout`, which applies to each step, such as one chunk of a file."""
 
 
-@click.group(
-    "files",
+@cli_command(
+    "shardkv files put a.mp4 video/",
+    "shardkv files get video/a.mp4 > a.mp4",
+    "shardkv files ls -l",
+    name="files",
     cls=LazyGroup,
     table={
         "put": ("shardkv.cli.files:put", "Upload a file or a directory tree."),
@@ -64,12 +68,6 @@ STEP_SECONDS: Final = 60.0
         "list": "ls",
         "upload": "put",
     },
-    epilog="""\b
-Examples:
-  shardkv files put a.mp4 video/
-  shardkv files get video/a.mp4 > a.mp4
-  shardkv files ls -l
-""",
 )
 def files() -> None:
     """Upload, download, list and remove files of any size.
@@ -79,13 +77,10 @@ def files() -> None:
     """
 
 
-@click.command(
-    epilog="""\b
-Examples:
-  shardkv files put a.mp4 video/
-  shardkv files put ./site
-  tar c src | shardkv files put - backup/src.tar
-"""
+@cli_command(
+    "shardkv files put a.mp4 video/",
+    "shardkv files put ./site",
+    "tar c src | shardkv files put - backup/src.tar",
 )
 @click.argument("source", metavar="FILE|DIRECTORY|-", type=click.UNPROCESSED)
 @click.argument("prefix", default="", type=KEY)
@@ -130,13 +125,10 @@ async def _put_one(kv: "AsyncStore", job: Job, seconds: float, moved: Callable[[
         return await upload(kv.files, source.fileno(), job.key, seconds, moved)
 
 
-@click.command(
-    epilog="""\b
-Examples:
-  shardkv files get video/a.mp4 > a.mp4
-  shardkv files get video/a.mp4 ./a.mp4
-  shardkv files get video/ ./copies
-"""
+@cli_command(
+    "shardkv files get video/a.mp4 > a.mp4",
+    "shardkv files get video/a.mp4 ./a.mp4",
+    "shardkv files get video/ ./copies",
 )
 @click.argument("key", type=KEY)
 @click.argument("to", required=False, type=click.UNPROCESSED, metavar="[PATH]")
@@ -237,12 +229,9 @@ def _print_summary(request: Request, totals: Totals) -> None:
     note_skipped(totals.skipped)
 
 
-@click.command(
-    epilog="""\b
-Examples:
-  shardkv files ls
-  shardkv files ls -l video/
-"""
+@cli_command(
+    "shardkv files ls",
+    "shardkv files ls -l video/",
 )
 @click.argument("prefix", default="", type=KEY)
 @click.option("-l", "long", is_flag=True, help="Also show the size and modification time.")
@@ -264,12 +253,7 @@ def ls(request: Request, prefix: bytes, long: bool) -> None:
     run_on_store(request, show)
 
 
-@click.command(
-    epilog="""\b
-Examples:
-  shardkv files rm video/a.mp4
-"""
-)
+@cli_command("shardkv files rm video/a.mp4")
 @click.argument("keys", metavar="KEY...", nargs=-1, required=True, type=KEY)
 @escaped_option
 @cluster_options_with_timeout(STEP_SECONDS)

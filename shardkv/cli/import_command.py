@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, BinaryIO, Final
 import click
 
 from raft import file_checks
+from shardkv.cli.examples import cli_command
 from shardkv.cli.failures import Exit, Failure, refused, report_for, usage_error
 from shardkv.cli.file_transfer import (
     Job,
@@ -63,18 +64,15 @@ class ImportProgress(Totals):
     omitted: Counter[Omission] = field(default_factory=Counter)
 
 
-@click.command(
-    "import",
-    epilog="""\b
-Examples:
-  shardkv import ./site
-  shardkv import /usr/lib/python3.11 --prefix python/
-  shardkv import ./users/keys.jsonl
-  shardkv export user/ - --from ./backup-1 | shardkv import - --if-absent
-  gunzip -c everything.gz | shardkv import -
-  shardkv import prices.csv --prefix price/
-  shardkv import users.jsonl --key-field id --value-field '*' --prefix user/
-""",
+@cli_command(
+    "shardkv import ./site",
+    "shardkv import /usr/lib/python3.11 --prefix python/",
+    "shardkv import ./users/keys.jsonl",
+    "shardkv export user/ - --from ./backup-1 | shardkv import - --if-absent",
+    "gunzip -c everything.gz | shardkv import -",
+    "shardkv import prices.csv --prefix price/",
+    "shardkv import users.jsonl --key-field id --value-field '*' --prefix user/",
+    name="import",
 )
 @click.argument("place", type=click.UNPROCESSED, metavar="DIRECTORY|FILE|-")
 @single_option("--prefix", absent=b"", type=KEY, help="Prefix to add to every key.")

@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from shardkv.cli.examples import cli_command
 from shardkv.cli.failures import Exit, Failure, Interrupted, report_for, usage_error
 from shardkv.cli.options import KEY, escaped_option
 from shardkv.cli.output import note
@@ -24,14 +25,11 @@ if TYPE_CHECKING:
     from shardkv.store.async_store import AsyncStore
 
 
-@click.command(
-    epilog="""\b
-Examples:
-  shardkv indexes
-  shardkv indexes user/ --json
-  shardkv indexes user/ --drop team --drop joined
-  shardkv indexes user/ --drop email --unique --yes
-"""
+@cli_command(
+    "shardkv indexes",
+    "shardkv indexes user/ --json",
+    "shardkv indexes user/ --drop team --drop joined",
+    "shardkv indexes user/ --drop email --unique --yes",
 )
 @click.argument("prefix", default="", type=KEY)
 @click.option(

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from shardkv.cli.examples import cli_command
 from shardkv.cli.failures import (
     Exit,
     Failure,
@@ -64,13 +65,10 @@ def explain_empty(prefix: bytes, start: bytes | None, end: bytes | None) -> None
         note(f"no key starts with {quoted(prefix)}; * is not a wildcard")
 
 
-@click.command(
-    epilog="""\b
-Examples:
-  shardkv count
-  shardkv count user/
-  shardkv count --start log/2026-01 --end log/2026-02
-"""
+@cli_command(
+    "shardkv count",
+    "shardkv count user/",
+    "shardkv count --start log/2026-01 --end log/2026-02",
 )
 @click.argument("prefix", default="", type=KEY)
 @range_options
@@ -102,17 +100,14 @@ def count(
         explain_empty(prefix, start, end)
 
 
-@click.command(
-    "list",
-    epilog="""\b
-Examples:
-  shardkv list
-  shardkv list user/ --limit 20
-  shardkv list user/ --after user/0042 --values
-  shardkv list --start log/2026-01 --end log/2026-02 --reverse
-  shardkv list photos/ --delimiter /
-  shardkv list user/ --json | jq -r .key
-""",
+@cli_command(
+    "shardkv list",
+    "shardkv list user/ --limit 20",
+    "shardkv list user/ --after user/0042 --values",
+    "shardkv list --start log/2026-01 --end log/2026-02 --reverse",
+    "shardkv list photos/ --delimiter /",
+    "shardkv list user/ --json | jq -r .key",
+    name="list",
 )
 @click.argument("prefix", default="", type=KEY)
 @click.option("--limit", type=BoundedInt(1, INTEGER_MAX), metavar="N", help="Print at most N keys.")

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final
 import click
 
 from raft.host.background import cancel_and_wait, start_background_task
+from shardkv.cli.examples import cli_command
 from shardkv.cli.options import BYTES, KEY, WrapperCommand, escaped_option
 from shardkv.cli.output import note
 from shardkv.cli.request import BoundedInt, Request, Seconds, cluster_options, print_result, run
@@ -38,17 +39,14 @@ No other client can acquire the lock within this time; see `shardkv/recipes/lock
 """
 
 
-@click.command(
+@cli_command(
+    "shardkv lock nightly --wait 0 -- ./report.sh       # skip if already running",
+    "shardkv lock nightly --wait 0 -E 0 -- ./report.sh  # skip with status 0",
+    "shardkv lock stock -- sh -c 'n=$(shardkv get stock/7); shardkv put stock/7 $((n - 1))'",
+    'shardkv lock boss --value "$(hostname)" -- ./lead  # leader election',
+    "shardkv lock boss                                  # show holder and waiters",
+    "shardkv lock                                       # list all locks",
     cls=WrapperCommand,
-    epilog="""\b
-Examples:
-  shardkv lock nightly --wait 0 -- ./report.sh       # skip if already running
-  shardkv lock nightly --wait 0 -E 0 -- ./report.sh  # skip with status 0
-  shardkv lock stock -- sh -c 'n=$(shardkv get stock/7); shardkv put stock/7 $((n - 1))'
-  shardkv lock boss --value "$(hostname)" -- ./lead  # leader election
-  shardkv lock boss                                  # show holder and waiters
-  shardkv lock                                       # list all locks
-""",
 )
 @click.argument("name", type=KEY, required=False)
 @click.argument("command", nargs=-1, type=click.UNPROCESSED)
@@ -210,13 +208,10 @@ RETRY_SECONDS: Final = 1.0
 """Delay before retrying a failed attempt to rewrite an expired key."""
 
 
-@click.command(
+@cli_command(
+    "shardkv lease service/web/7 10.0.0.7:80 -- ./serve",
+    "shardkv list service/web/                  # list the running instances",
     cls=WrapperCommand,
-    epilog="""\b
-Examples:
-  shardkv lease service/web/7 10.0.0.7:80 -- ./serve
-  shardkv list service/web/                  # list the running instances
-""",
 )
 @click.argument("key", type=KEY)
 @click.argument("value", type=BYTES)

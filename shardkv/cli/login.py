@@ -19,6 +19,7 @@ from raft import file_checks
 from shardkv.access.table import ALL, ANYBODY, User
 from shardkv.access.tokens import Credential, check_name, derive_credential, parse_token
 from shardkv.cli.connection import connect_cluster, discover_cluster
+from shardkv.cli.examples import cli_command
 from shardkv.cli.failures import refused, usage_error
 from shardkv.cli.output import note
 from shardkv.cli.request import Request, cluster_options, print_result, run
@@ -56,14 +57,11 @@ class PasswordCommand(click.Command):
         return []
 
 
-@click.command(
+@cli_command(
+    "shardkv login ops                      # prompts for the password",
+    "shardkv login ops < password.txt",
+    "shardkv login --token-file web.token",
     cls=PasswordCommand,
-    epilog="""\b
-Examples:
-  shardkv login ops                      # prompts for the password
-  shardkv login ops < password.txt
-  shardkv login --token-file web.token
-""",
 )
 @click.argument("name", required=False)
 @cluster_options
@@ -132,7 +130,7 @@ async def _discover_users(request: Request) -> ClusterInfo:
     return await discover_cluster(request)
 
 
-@click.command(epilog="Example: shardkv logout")
+@cli_command("shardkv logout")
 @cluster_options
 def logout(request: Request) -> None:
     """Delete the saved login for this cluster.
@@ -146,7 +144,7 @@ def logout(request: Request) -> None:
     _warn_if_env_overrides()
 
 
-@click.command(epilog="Example: shardkv whoami --token-file web.token")
+@cli_command("shardkv whoami --token-file web.token")
 @cluster_options
 def whoami(request: Request) -> None:
     """Show the authenticated user and its permissions."""

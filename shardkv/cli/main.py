@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 import click
 
 from shardkv.cli import hints, output, spellings
+from shardkv.cli.examples import cli_command
 from shardkv.common.version import __version__
 from shardkv.process.startup import reduce_garbage_collection, restore_sigterm, silence_grpc
 from shardkv.settings.env import carriage_return_hint_for, environment
@@ -228,18 +229,15 @@ def shardkv() -> None:
     """The root command group. Its help text is `HELP`."""
 
 
-@click.group(
+@cli_command(
+    "shardkv ctl query",
+    "shardkv ctl join 3=n1,n2,n3",
+    "shardkv ctl plan",
+    "shardkv ctl replace n2 n7 --dry-run",
+    "shardkv ctl explain s12",
     cls=LazyGroup,
     table=CTL_COMMANDS,
     suggestions=hints.CTL_COMMAND_SUGGESTIONS,
-    epilog="""\b
-Examples:
-  shardkv ctl query
-  shardkv ctl join 3=n1,n2,n3
-  shardkv ctl plan
-  shardkv ctl replace n2 n7 --dry-run
-  shardkv ctl explain s12
-""",
 )
 def ctl() -> None:
     """Manage groups, shard assignments and replica placement.
@@ -350,7 +348,7 @@ def _print_failure(failure: "Failure", arguments: Sequence[str]) -> None:
         output.note(f"{message} ({hint})" if hint else message)
 
 
-@click.command(epilog="Example: shardkv version")
+@cli_command("shardkv version")
 def version() -> None:
     """Print the version, and name the LevelDB binding on standard error."""
     from raft.disk.leveldb_binding import binding
@@ -363,14 +361,11 @@ def version() -> None:
         click.echo(f"storage: none; {error}", err=True)
 
 
-@click.command(
-    "help",
-    epilog="""\b
-Examples:
-  shardkv help
-  shardkv help batch
-  shardkv help ctl join
-""",
+@cli_command(
+    "shardkv help",
+    "shardkv help batch",
+    "shardkv help ctl join",
+    name="help",
 )
 @click.argument("command", nargs=-1)
 @click.pass_context

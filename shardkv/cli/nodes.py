@@ -15,6 +15,7 @@ import click
 
 from labrpc.errors import Refused
 from raft import file_checks
+from shardkv.cli.examples import cli_command
 from shardkv.cli.failures import refused
 from shardkv.cli.options import port_conflict_hint
 from shardkv.cli.output import note
@@ -114,7 +115,7 @@ _lifeline_option = click.option(
 )
 
 
-@click.command(epilog="Example: shardkv node --data ./data/n1")
+@cli_command("shardkv node --data ./data/n1")
 @click.option("--data", type=PathType(), required=True, help="The node's data directory.")
 @config_option(
     "Configuration file, which nodes can share. The node's name, and any addresses, seeds or "
@@ -276,12 +277,9 @@ def run_auto(
 SHARDS_MAX = 1024
 
 
-@click.command(
-    epilog="""\b
-Examples:
-  shardkv up
-  shardkv up --data ./big --nodes 6 --groups 4 --base-port 7600
-"""
+@cli_command(
+    "shardkv up",
+    "shardkv up --data ./big --nodes 6 --groups 4 --base-port 7600",
 )
 @click.option(
     "--nodes",
@@ -414,13 +412,10 @@ class DiscoveredCluster(NamedTuple):
     """Registered nodes that had the new node's address and no longer respond there."""
 
 
-@click.command(
-    epilog="""\b
-Examples:
-  shardkv init --data ./data/n4 --node n4 --join 127.0.0.1:7400
-  shardkv node --data ./data/n4
-  shardkv ctl join 3=n4,n5,n6
-"""
+@cli_command(
+    "shardkv init --data ./data/n4 --node n4 --join 127.0.0.1:7400",
+    "shardkv node --data ./data/n4",
+    "shardkv ctl join 3=n4,n5,n6",
 )
 @click.option("--data", type=PathType(), required=True, help="The data directory to create.")
 @click.option("--node", required=True, help="Node name, such as n4; must be unique in the cluster.")

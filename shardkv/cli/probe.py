@@ -6,6 +6,7 @@ from typing import Final
 
 import click
 
+from shardkv.cli.examples import cli_command
 from shardkv.cli.failures import Exit, Failure
 from shardkv.cli.request import Seconds
 from shardkv.settings import sources, values
@@ -20,12 +21,9 @@ HTTP_PORT_OFFSET: Final = 2
 WILDCARD_HOSTS: Final = ("0.0.0.0", "::")  # noqa: S104 - recognised, not listened at
 
 
-@click.command(
-    epilog="""\b
-Examples:
-  shardkv probe ready --http 127.0.0.1:7402
-  HEALTHCHECK CMD ["shardkv", "probe", "ready"]       # in a Dockerfile
-"""
+@cli_command(
+    "shardkv probe ready --http 127.0.0.1:7402",
+    'HEALTHCHECK CMD ["shardkv", "probe", "ready"]       # in a Dockerfile',
 )
 @click.argument("what", type=click.Choice(tuple(PATHS), case_sensitive=False))
 @click.option("--http", metavar="HOST:PORT", help="HTTP address of the node. [default: see above]")

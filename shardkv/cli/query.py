@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
+from shardkv.cli.examples import cli_command
 from shardkv.cli.failures import refused
 from shardkv.cli.listing import explain_empty
 from shardkv.cli.options import KEY, escaped_option
@@ -29,14 +30,11 @@ PADDING_MAX: Final = 48
 type Pages = Callable[[], AsyncIterator[list[TableRow]]]
 
 
-@click.command(
-    epilog="""\b
-Examples:
-  shardkv query user/ --where email=ada@example.org --columns name,tier
-  shardkv query user/ --where tier__in=gold,silver --count
-  shardkv query order/ --where due__lt=2030-05-01T00:00Z --order=-due --limit 10
-  shardkv query ticket/ --where worker:=null --csv > unassigned.csv
-"""
+@cli_command(
+    "shardkv query user/ --where email=ada@example.org --columns name,tier",
+    "shardkv query user/ --where tier__in=gold,silver --count",
+    "shardkv query order/ --where due__lt=2030-05-01T00:00Z --order=-due --limit 10",
+    "shardkv query ticket/ --where worker:=null --csv > unassigned.csv",
 )
 @click.argument("prefix", type=KEY)
 @click.option(

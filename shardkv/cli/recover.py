@@ -14,6 +14,7 @@ from shardctrler.errors import Unavailable
 from shardctrler.types import CONTROLLER, RETIRED, GroupRecord, View
 from shardkv.cli.configuration import format_ranges
 from shardkv.cli.connection import connect_cluster, fetch_statuses
+from shardkv.cli.examples import cli_command
 from shardkv.cli.failures import incomplete, refused
 from shardkv.cli.output import note
 from shardkv.cli.request import (
@@ -265,13 +266,10 @@ def _with_survivor(node: str, names: Sequence[str]) -> tuple[str, ...]:
     return tuple(names) if not names or node in names else (node, *names)
 
 
-@click.command(
-    epilog="""\b
-Examples:
-  shardkv ctl abandon 2 --cluster 3f0c...
-  shardkv ctl abandon 2 --cluster 3f0c... --lost-too 3
-  shardkv ctl abandon 2 --cluster 3f0c... --dry-run
-"""
+@cli_command(
+    "shardkv ctl abandon 2 --cluster 3f0c...",
+    "shardkv ctl abandon 2 --cluster 3f0c... --lost-too 3",
+    "shardkv ctl abandon 2 --cluster 3f0c... --dry-run",
 )
 @click.argument("gid", type=BoundedInt(1, GID_MAX))
 @_cluster_option
@@ -338,12 +336,9 @@ def abandon(
         note(f"shards may be blocked on group {other} until it is also abandoned")
 
 
-@click.command(
-    epilog="""\b
-Examples:
-  shardkv ctl retire 2 n5 --cluster 3f0c...
-  shardkv ctl retire 2 n5 --cluster 3f0c... --dry-run
-"""
+@cli_command(
+    "shardkv ctl retire 2 n5 --cluster 3f0c...",
+    "shardkv ctl retire 2 n5 --cluster 3f0c... --dry-run",
 )
 @click.argument("gid", type=BoundedInt(0, GID_MAX))
 @click.argument("node")

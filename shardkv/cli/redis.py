@@ -6,6 +6,7 @@ from typing import Final
 import click
 from click.core import ParameterSource
 
+from shardkv.cli.examples import cli_command
 from shardkv.cli.options import port_conflict_hint
 from shardkv.cli.request import Request, cluster_options_with_timeout
 from shardkv.settings import sources, values
@@ -25,12 +26,9 @@ def _print_commands(context: click.Context, _: click.Parameter, is_set: bool) ->
         context.exit()
 
 
-@click.command(
-    epilog="""\b
-Examples:
-  shardkv redis
-  shardkv redis --listen 127.0.0.1:6380 --endpoints kv-0:7400,kv-1:7400
-"""
+@cli_command(
+    "shardkv redis",
+    "shardkv redis --listen 127.0.0.1:6380 --endpoints kv-0:7400,kv-1:7400",
 )
 @click.option(
     "--listen",

@@ -9,6 +9,7 @@ from pathlib import Path
 import click
 
 from raft.types import GroupId
+from shardkv.cli.examples import cli_command
 from shardkv.cli.failures import Exit
 from shardkv.cli.request import BoundedInt, PathType, json_option
 from shardkv.common.limits import INTEGER_MAX, KEY_BYTES_MAX
@@ -16,12 +17,9 @@ from shardkv.rescue.report import LOST_KEYS_FILE, LostKey, LostRange, Report, re
 from shardkv.util.text import counted, quoted, shown, text_fields
 
 
-@click.command(
-    epilog="""\b
-Examples:
-  shardkv rescue ./store --to ./rescued
-  shardkv rescue data/n2 --to ./rescued --group 1
-"""
+@cli_command(
+    "shardkv rescue ./store --to ./rescued",
+    "shardkv rescue data/n2 --to ./rescued --group 1",
 )
 @click.argument("directory", metavar="DIR", type=PathType())
 @click.option(

@@ -6,6 +6,7 @@ from pathlib import Path
 import click
 
 from raft.types import GroupId
+from shardkv.cli.examples import cli_command
 from shardkv.cli.failures import Exit
 from shardkv.cli.nodes import base_port_option
 from shardkv.cli.output import note, print_json
@@ -18,14 +19,11 @@ from shardkv.node.promotion import GROUP, NODE
 from shardkv.settings.backup_settings import validate_settings
 
 
-@click.command(
-    epilog="""\b
-Examples:
-  shardkv restore ./backup-1 --data ./new
-  shardkv restore ./backup-1 --data ./new --nodes 5 --base-port 7600
-  shardkv restore ./backup-1 --data ./new --names kv-0,kv-1,kv-2
-  shardkv up --data ./new
-"""
+@cli_command(
+    "shardkv restore ./backup-1 --data ./new",
+    "shardkv restore ./backup-1 --data ./new --nodes 5 --base-port 7600",
+    "shardkv restore ./backup-1 --data ./new --names kv-0,kv-1,kv-2",
+    "shardkv up --data ./new",
 )
 @click.argument("directory", type=PathType(), metavar="DIR")
 @click.option(

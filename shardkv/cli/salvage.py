@@ -10,6 +10,7 @@ import click
 from raft.disk.leveldb import LOG_OPTIONS, LevelDB
 from raft.disk.records import IDENTITY_KEY, decode_identity
 from shardkv.cli.connection import connect_cluster
+from shardkv.cli.examples import cli_command
 from shardkv.cli.failures import refused
 from shardkv.cli.request import PathType, Request, cluster_options_with_timeout, print_result, run
 from shardkv.client.engine.deliveries import Deliveries
@@ -26,12 +27,9 @@ SALVAGE_SECONDS: Final = 600.0
 POLL_SECONDS: Final = 0.05
 
 
-@click.command(
-    epilog="""\b
-Examples:
-  shardkv ctl salvage data/n2 --dry-run
-  shardkv ctl salvage data/n2
-"""
+@cli_command(
+    "shardkv ctl salvage data/n2 --dry-run",
+    "shardkv ctl salvage data/n2",
 )
 @click.argument("directory", type=PathType())
 @click.option("--dry-run", is_flag=True, help="Count the hinted writes, without changing anything.")

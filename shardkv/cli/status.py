@@ -25,6 +25,7 @@ from shardctrler.setting_types import NodeState
 from shardctrler.settings import states_in
 from shardctrler.types import CONTROLLER
 from shardkv.cli.connection import ClusterConnection, connect_cluster
+from shardkv.cli.examples import cli_command
 from shardkv.cli.explain import health_json
 from shardkv.cli.failures import Interrupted, refused
 from shardkv.cli.hinted_writes import hinted_writes_by_node, prefix_mismatches, prefixes_of
@@ -227,14 +228,11 @@ NODE_LABELS: Final = {
 }
 
 
-@click.command(
-    epilog="""\b
-Examples:
-  shardkv status
-  shardkv status --watch
-  shardkv status --json | jq .groups
-  shardkv status --events
-"""
+@cli_command(
+    "shardkv status",
+    "shardkv status --watch",
+    "shardkv status --json | jq .groups",
+    "shardkv status --events",
 )
 @click.option("--watch", is_flag=True, help="Refresh every second until Ctrl-C.")
 @click.option("--events", is_flag=True, help="Show the event log instead, oldest first.")

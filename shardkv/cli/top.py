@@ -24,6 +24,7 @@ from shardkv.cli.connection import (
     check_authenticated,
     connect_cluster,
 )
+from shardkv.cli.examples import cli_command
 from shardkv.cli.failures import Interrupted
 from shardkv.cli.node_health import ALIVE, DEAD, SUSPECT
 from shardkv.cli.output import print_json
@@ -233,14 +234,11 @@ def _format_count(value: float | None) -> str:
 INTERVAL_SECONDS: Final = 1.0
 
 
-@click.command(
-    epilog="""\b
-Examples:
-  shardkv top
-  shardkv top --interval 0.5
-  shardkv top --once
-  shardkv top --once --json | jq .rates
-"""
+@cli_command(
+    "shardkv top",
+    "shardkv top --interval 0.5",
+    "shardkv top --once",
+    "shardkv top --once --json | jq .rates",
 )
 @click.option(
     "--interval", type=Seconds(), default=INTERVAL_SECONDS, show_default=True, metavar="SECONDS",

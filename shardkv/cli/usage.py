@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
+from shardkv.cli.examples import cli_command
 from shardkv.cli.failures import incomplete
 from shardkv.cli.options import BYTES, KEY, escaped_option
 from shardkv.cli.request import BoundedInt, Request, cluster_options, print_result, run_on_store
@@ -29,13 +30,10 @@ _limit_option: Final = click.option(
 )
 
 
-@click.command(
-    epilog="""\b
-Examples:
-  shardkv du
-  shardkv du user/ --depth 2 --limit 30
-  shardkv du --delimiter :
-"""
+@cli_command(
+    "shardkv du",
+    "shardkv du user/ --depth 2 --limit 30",
+    "shardkv du --delimiter :",
 )
 @_prefix_argument
 @click.option(
@@ -85,13 +83,10 @@ def du(request: Request, prefix: bytes, delimiter: bytes, depth: int, limit: int
     print_result(request, details, text)
 
 
-@click.command(
-    epilog="""\b
-Examples:
-  shardkv hot
-  shardkv hot session/ --limit 30
-  shardkv hot --shards
-"""
+@cli_command(
+    "shardkv hot",
+    "shardkv hot session/ --limit 30",
+    "shardkv hot --shards",
 )
 @_prefix_argument
 @click.option(

@@ -34,6 +34,7 @@ from shardkv.access.tokens import (
     derive_credential,
 )
 from shardkv.cli.connection import ClusterConnection, connect_cluster
+from shardkv.cli.examples import cli_command
 from shardkv.cli.failures import Exit, Failure, incomplete, refused, usage_error
 from shardkv.cli.login import (
     PasswordCommand,
@@ -70,7 +71,10 @@ SENDER: Final = "shardkv-user"
 TOKEN_SECONDS_MAX: Final = 3650 * 86400
 
 
-@click.group(
+@cli_command(
+    "shardkv user add ops --operate --password",
+    "shardkv user add web --write web/ --read shared/ --token web.token",
+    "shardkv user list",
     cls=LazyGroup,
     table={
         "add": ("shardkv.cli.users:add", "Create a user."),
@@ -88,12 +92,6 @@ TOKEN_SECONDS_MAX: Final = 3650 * 86400
         "passwd": "password",
         **dict.fromkeys(("ls", "get", "show"), "list"),
     },
-    epilog="""\b
-Examples:
-  shardkv user add ops --operate --password
-  shardkv user add web --write web/ --read shared/ --token web.token
-  shardkv user list
-""",
 )
 def user() -> None:
     """Manage users and their permissions.
@@ -106,7 +104,10 @@ def user() -> None:
     """
 
 
-@click.group(
+@cli_command(
+    "shardkv access on --keep-keys    # protect administration; keys stay open",
+    "shardkv access who               # find clients that have no token yet",
+    "shardkv access on",
     cls=LazyGroup,
     table={
         "on": ("shardkv.cli.users:on", "Require authentication."),
@@ -114,12 +115,6 @@ def user() -> None:
         "who": ("shardkv.cli.users:who", "List connected clients and which would be rejected."),
     },
     suggestions={"enable": "on", "disable": "off", "status": "'who', or `shardkv user list`"},
-    epilog="""\b
-Examples:
-  shardkv access on --keep-keys    # protect administration; keys stay open
-  shardkv access who               # find clients that have no token yet
-  shardkv access on
-""",
 )
 def access() -> None:
     """Enable or disable authentication without downtime."""
@@ -266,17 +261,14 @@ def _warn(text: str) -> None:
     note(f"warning: {text}")
 
 
-@click.command(
+@cli_command(
+    "shardkv user add ops --operate --password",
+    "shardkv user add web --write web/ --read shared/ --token web.token",
+    "shardkv user add probe --read-key config/version --token probe.token",
+    "shardkv user add nightly --read-all --cert nightly.example",
+    "shardkv user add backups --backup --token backups.token --expires 90d",
+    "shardkv user add prometheus --token prometheus.token     # metrics, no keys",
     cls=PasswordCommand,
-    epilog="""\b
-Examples:
-  shardkv user add ops --operate --password
-  shardkv user add web --write web/ --read shared/ --token web.token
-  shardkv user add probe --read-key config/version --token probe.token
-  shardkv user add nightly --read-all --cert nightly.example
-  shardkv user add backups --backup --token backups.token --expires 90d
-  shardkv user add prometheus --token prometheus.token     # metrics, no keys
-""",
 )
 @click.argument("name")
 @click.option(
@@ -341,14 +333,11 @@ def add(
     _report(request, done, name, lines)
 
 
-@click.command(
-    "set",
-    epilog="""\b
-Examples:
-  shardkv user set web --write web/ --read shared/ --read public/
-  shardkv user set anybody --read public/      # allow anonymous reads
-  shardkv user set nightly --cert nightly.example.org
-""",
+@cli_command(
+    "shardkv user set web --write web/ --read shared/ --read public/",
+    "shardkv user set anybody --read public/      # allow anonymous reads",
+    "shardkv user set nightly --cert nightly.example.org",
+    name="set",
 )
 @click.argument("name")
 @click.option(
@@ -390,14 +379,11 @@ def set_(
     _report(request, _change(request, edit), name)
 
 
-@click.command(
-    epilog="""\b
-Examples:
-  shardkv user token web --to web.new               # both tokens are valid
-  shardkv user token web --to web.new --expires 90d
-  shardkv user token web --drop-old                 # finish the rotation
-  shardkv user token web --to web.new --drop-old    # replace a stolen token
-"""
+@cli_command(
+    "shardkv user token web --to web.new               # both tokens are valid",
+    "shardkv user token web --to web.new --expires 90d",
+    "shardkv user token web --drop-old                 # finish the rotation",
+    "shardkv user token web --to web.new --drop-old    # replace a stolen token",
 )
 @click.argument("name")
 @single_option(
@@ -434,12 +420,9 @@ def token(
     _report(request, done, name, _token_lines(file, expires), show_credentials=True)
 
 
-@click.command(
-    epilog="""\b
-Examples:
-  shardkv user tokens
-  shardkv user tokens web --json
-"""
+@cli_command(
+    "shardkv user tokens",
+    "shardkv user tokens web --json",
 )
 @click.argument("name", required=False)
 @operator_options
@@ -482,13 +465,10 @@ def tokens(request: Request, name: str | None) -> None:
         raise incomplete(f"the last-use times are incomplete: {why}")
 
 
-@click.command(
+@cli_command(
+    "shardkv user password ops",
+    "shardkv user password ops --as-node data/n1    # reset it on a node's machine",
     cls=PasswordCommand,
-    epilog="""\b
-Examples:
-  shardkv user password ops
-  shardkv user password ops --as-node data/n1    # reset it on a node's machine
-""",
 )
 @click.argument("name")
 @click.option("--drop", is_flag=True, help="Remove the user's password.")
@@ -507,7 +487,7 @@ def password(request: Request, name: str, drop: bool) -> None:
     _report(request, done, name, lines, show_credentials=True)
 
 
-@click.command(epilog="Example: shardkv user remove web")
+@cli_command("shardkv user remove web")
 @click.argument("name")
 @operator_options
 def remove(request: Request, name: str) -> None:
@@ -516,7 +496,10 @@ def remove(request: Request, name: str) -> None:
     _finish(request, done, {"user": name, "removed": True}, [f"removed user {name}"])
 
 
-@click.command("list", epilog="Example: shardkv user list")
+@cli_command(
+    "shardkv user list",
+    name="list",
+)
 @operator_options
 def list_(request: Request) -> None:
     """List all users with their permissions and authentication methods."""
@@ -527,12 +510,9 @@ def list_(request: Request) -> None:
     print_result(request, details, table_text(("USER", "PERMISSIONS", "AUTHENTICATION"), rows))
 
 
-@click.command(
-    epilog="""\b
-Examples:
-  shardkv access on
-  shardkv access on --keep-keys --yes
-"""
+@cli_command(
+    "shardkv access on",
+    "shardkv access on --keep-keys --yes",
 )
 @click.option(
     "--keep-keys",
@@ -583,7 +563,7 @@ def on(request: Request, keep_keys: bool, yes: bool) -> None:
     _finish(request, done, {"access": "keep-keys" if keep_keys else "on"}, lines)
 
 
-@click.command(epilog="Example: shardkv access off")
+@cli_command("shardkv access off")
 @operator_options
 def off(request: Request) -> None:
     """Give unauthenticated clients (`anybody`) full access again.
@@ -596,7 +576,7 @@ def off(request: Request) -> None:
     _finish(request, done, {"access": "off"}, [_describe_access(done.changed.users)])
 
 
-@click.command(epilog="Example: shardkv access who")
+@cli_command("shardkv access who")
 @operator_options
 def who(request: Request) -> None:
     """List connected clients, and show which of them `access on` would reject.

@@ -7,6 +7,7 @@ from typing import Any, Final
 import click
 
 from shardkv.cli.connection import ClusterConnection, on_cluster
+from shardkv.cli.examples import cli_command
 from shardkv.cli.request import BoundedInt, print_result
 from shardkv.cli.terminal import progress_line
 from shardkv.cluster.admin.configuration import GID_MAX
@@ -23,12 +24,9 @@ ATTEMPTS: Final = 3
 PAUSE_SECONDS: Final = 1.0
 
 
-@click.command(
-    epilog="""\b
-Examples:
-  shardkv ctl verify
-  shardkv ctl verify 1 2 --json
-"""
+@cli_command(
+    "shardkv ctl verify",
+    "shardkv ctl verify 1 2 --json",
 )
 @click.argument("gids", nargs=-1, type=BoundedInt(0, GID_MAX), metavar="[GID]...")
 @on_cluster(VERIFY_SECONDS)

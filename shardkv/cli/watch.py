@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
+from shardkv.cli.examples import cli_command
 from shardkv.cli.failures import Interrupted
 from shardkv.cli.options import (
     KEY,
@@ -36,15 +37,12 @@ KILL_GRACE_SECONDS: Final = 5.0
 """Grace period between SIGTERM and SIGKILL for the command if `shardkv watch` is killed."""
 
 
-@click.command(
+@cli_command(
+    "shardkv watch config/",
+    "shardkv watch config/ --existing --json | jq -r .key",
+    "shardkv watch boss --key --limit 1               # wait for one change",
+    "shardkv watch nginx.conf --key -- sh -c 'cat > nginx.conf && nginx -s reload'",
     cls=WrapperCommand,
-    epilog="""\b
-Examples:
-  shardkv watch config/
-  shardkv watch config/ --existing --json | jq -r .key
-  shardkv watch boss --key --limit 1               # wait for one change
-  shardkv watch nginx.conf --key -- sh -c 'cat > nginx.conf && nginx -s reload'
-""",
 )
 @click.argument("prefix", type=KEY)
 @click.argument("command", nargs=-1, type=click.UNPROCESSED)
