@@ -121,3 +121,20 @@ it('is not stopped by a double click, and reports what remains after Stop', asyn
   expect(count).toBeGreaterThan(0)
   await shot(page, 'delete-stopped')
 })
+
+it('does not claim that nothing was deleted if the delete fails', async () => {
+  await put('doomed/1')
+  await list('doomed/')
+  await button('Delete all matching…').click()
+  await button('Delete 1 key').click({ trial: true })
+  await page.route(/\/kv\?prefix=doomed%2F$/, (route) => route.continue({ url: `${route.request().url()}&timeout=1` }))
+  const followers = ['n2', 'n3'] as const
+  for (const name of followers) cluster.signal(name, 'SIGSTOP')
+  try {
+    await button('Delete 1 key').click()
+    await dialog().getByText(/^Outcome unknown: some keys may have been deleted/).waitFor()
+    await shot(page, 'delete-failed')
+  } finally {
+    for (const name of followers) cluster.signal(name, 'SIGCONT')
+  }
+})

@@ -74,6 +74,7 @@ export function KeyBrowser({ user, selection, changes }: Props) {
         {isUsable && mayDelete(user, wanted) && <DeletePrefix key={id} selection={wanted} onOpen={listWanted} changed={changes.reload} />}
         <Count key={`${changes.reloads} ${id}`} noun="key" load={(signal) => keys.count(wanted, signal)} isDisabled={!isUsable} onCount={listWanted} />
       </div>
+      {hasRange(wanted) && <p className="prefixes soft small">To show records or find siblings, clear Start and End.</p>}
       <YourPrefixes readable={readable} choose={choose} />
       <Pages read={read} changes={changes.total} noun="keys" sizeOf={sizeOf}>
         {(page) => <KeyList page={page} heard={changes.heard.keys} enter={choose} />}

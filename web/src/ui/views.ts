@@ -5,12 +5,11 @@
 // entry that is shown. For that, each entry's state holds its index.
 
 import { useMemo, useState, useSyncExternalStore } from 'react'
-import { fragmentOf, hasSamePanel, hrefOf, type Open, type Place, placeOf, type ViewName } from '../model/places'
+import { fragmentOf, hasSamePanel, type Open, type Place, placeOf, type ViewName } from '../model/places'
 import { cell } from './cell'
 import { ifDropped } from './unsaved'
 
 const shown = cell(placeOf(location.hash))
-const lastVisits = new Map<ViewName, Place>()
 let shownIndex = entryIndex() ?? 0
 history.replaceState({ index: shownIndex }, '')
 
@@ -22,7 +21,6 @@ function entryIndex(): number | undefined {
 function arrive(): void {
   const [from, to] = [shown.get(), placeOf(location.hash)]
   shownIndex = entryIndex() ?? shownIndex
-  lastVisits.set(from.view, from)
   shown.set(hasSamePanel(from, to) ? { ...to, open: from.open } : to)
 }
 
@@ -91,11 +89,6 @@ export function useTyped<T>(settings: T): [T, (typed: T) => void] {
   const [state, setState] = useState({ settings, typed: settings })
   if (state.settings !== settings) setState({ settings, typed: settings })
   return [state.typed, (typed) => setState({ settings, typed })]
-}
-
-/** Returns the address at which the user left another view. For the current view, it returns the view's start. */
-export function returnHref(view: ViewName): string {
-  return hrefOf(view, view === shown.get().view ? {} : lastVisits.get(view))
 }
 
 /** Replaces the view's parameters in a new history entry. The open key stays open. */
