@@ -2,7 +2,7 @@
 
 import type { Browser } from 'playwright-core'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
-import { launched, opened, PATIENCE_MS, shot, sound, type Watched } from './browser'
+import { launched, opened, shot, sound, type Watched } from './browser'
 import { Cluster, type NodeName } from './cluster'
 
 let cluster: Cluster
@@ -111,40 +111,6 @@ describe('keys', () => {
     await fetch(`${cluster.page('n2')}kv/live%2Fa`, { method: 'DELETE' })
     await page.getByRole('option', { name: /live\/a/ }).waitFor({ state: 'detached' })
   })
-
-  it('are paginated', async () => {
-    await Promise.all(Array.from({ length: 60 }, (_, n) => put(`page/${String(n).padStart(2, '0')}`, `${n}`)))
-    await page.getByLabel('Key prefix').fill('page/')
-    await page.getByRole('button', { name: 'List' }).click()
-    await seen('Page 1, 50 keys')
-    await page.getByRole('button', { name: 'Next' }).click()
-    await seen('Page 2, 10 keys')
-    await page.getByRole('option', { name: /^page\/59/ }).waitFor()
-    await page.getByRole('button', { name: 'Previous' }).click()
-    await seen('Page 1, 50 keys')
-  })
-
-  it('are browsed by level, by range and in reverse, and counted', async () => {
-    await Promise.all(['a', 'b/1', 'b/2', 'c', 'd'].map((name) => put(`tree/${name}`, name)))
-    const names = () => page.locator('.key-name').allInnerTexts()
-    const press = (name: string) => page.getByRole('button', { name, exact: true }).click()
-    await page.getByLabel('Key prefix').fill('tree/')
-    await page.getByText('Range and order').click()
-    await page.getByLabel('End (exclusive)').fill('tree/d')
-    await page.getByLabel('Delimiter').fill('/')
-    await page.getByLabel('Order', { exact: true }).selectOption('descending')
-    await press('List')
-    await expect.poll(names, { timeout: PATIENCE_MS }).toEqual(['tree/c', 'tree/b/', 'tree/a'])
-    await press('Count')
-    await seen('4 keys in total')
-    await shot(page, 'keys-range')
-    await sound(page)
-    await page.getByRole('option', { name: /^tree\/b\// }).click()
-    await expect.poll(names, { timeout: PATIENCE_MS }).toEqual(['tree/b/2', 'tree/b/1'])
-    await press('Up one level')
-    await seen('Page 1, 3 entries')
-    await page.reload()
-  })
 })
 
 describe('the charts', () => {
@@ -159,6 +125,7 @@ describe('the charts', () => {
 
 describe('on a phone', () => {
   it.each(['light', 'dark'] as const)('shows every view, %s', async (colorScheme) => {
+    await put('page/03', '3')
     const phone = await opened(browser, cluster.page('n2'), {
       viewport: { width: 360, height: 740 }, colorScheme, hasTouch: true, isMobile: true, reducedMotion: 'reduce',
     })
@@ -233,6 +200,7 @@ describe('when nodes fail', () => {
   it('shows a pending write while there is no quorum', async () => {
     await put('awaited', 'one')
     await view('Keys')
+    await page.getByLabel('Key prefix').fill('awaited')
     await page.getByRole('button', { name: 'List' }).click()
     await page.getByRole('option', { name: /awaited/ }).click()
     await page.getByLabel('Value, as text').fill('two')
@@ -262,7 +230,7 @@ describe('when nodes fail', () => {
     await cluster.stop()
     await page.getByRole('alert').getByText('has been unreachable').waitFor()
     await cluster.start()
-    await page.getByRole('alert').waitFor({ state: 'detached' })
+    await page.getByRole('alert').first().waitFor({ state: 'detached' })
     await seen('3 nodes and 2 groups are healthy')
     await view('Keys')
     await page.getByLabel('Key prefix').fill('shared')

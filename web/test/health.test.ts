@@ -1,7 +1,8 @@
 import { expect, it } from 'vitest'
 import type { Finding } from '../src/model/documents'
+import { shardsServed, standing } from '../src/model/health'
 import { filtered, textOf } from '../src/model/log'
-import { shardsServed, standing, withControllerName } from '../src/model/view'
+import { withControllerName } from '../src/model/view'
 import { cluster, event, held, serving } from './documents'
 
 const outage = (kind: string, group: number): Finding => ({ kind, text: `group ${group} is down`, severity: 'error', node: '', group })
@@ -41,11 +42,11 @@ it('counts the shards that are served, and starts the summary of an outage with 
   const shards = [
     serving(0, 1),
     serving(1, 2),
-    { ...serving(2, 2), holders: [held(1, 'moving'), held(2, 'arriving')] },
+    { ...serving(2, 2), holders: [held(1, 'moving'), held(2, 'arriving', { other: 1 })] },
     { ...serving(3, 2), holders: [] },
   ]
   expect(shardsServed(cluster({ shards, findings: [outage('not_served', 2)] }))).toBe(3)
-  expect(standing(cluster({ shards, findings: [outage('log_stalled', 2)] })).text).toBe('2 of 4 shards served; group 2 is down')
+  expect(standing(cluster({ shards, findings: [outage('log_stalled', 2)] })).text).toBe('1 of 4 shards served; group 2 is down')
 })
 
 it('keeps the problems that do not fit in the summary', () => {

@@ -2,7 +2,7 @@ import { describe, expect, it } from 'vitest'
 import type { ActivityDocument, ClusterDocument } from '../src/model/documents'
 import { filtered, textOf, weightOf } from '../src/model/log'
 import { rebalancing } from '../src/model/rebalancing'
-import { standing } from '../src/model/view'
+import { standing } from '../src/model/health'
 import { cluster, event, group, held, node } from './documents'
 
 const even = ['n1', 'n2', 'n3'].map((name) => node(name, { shards: 4, share: 1 }))

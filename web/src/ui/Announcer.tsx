@@ -1,5 +1,5 @@
 import { useEffect, useRef, useState } from 'react'
-import { weightOf } from '../model/log'
+import { textOf, weightOf } from '../model/log'
 import { useKnown } from './store'
 
 /** Announces failures, recoveries and completed migrations to screen readers. */
@@ -16,7 +16,7 @@ export function Announcer() {
       return
     }
     const { at } = told.current
-    const news = events.filter((event) => event.at > at && weightOf(event) !== 'plain').map((event) => event.text)
+    const news = events.filter((event) => event.at > at && weightOf(event) !== 'plain').map(textOf)
     const recent = past.slice(Math.max(0, past.length - (ended - told.current.moves)))
     const done = recent.filter((move) => !move.isSuperseded).map((move) => `Shard ${move.shard} is served by group ${move.to}`)
     told.current = { at: last?.at ?? at, moves: ended }

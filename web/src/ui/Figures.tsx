@@ -1,6 +1,6 @@
 import type { ClusterDocument } from '../model/documents'
 import { count, milliseconds, NONE, rate } from '../model/format'
-import { shardsServed } from '../model/view'
+import { shardsServed } from '../model/health'
 import { useKnown } from './store'
 
 /** Shows the cluster's headline metrics. */
