@@ -12,10 +12,6 @@ from functools import partial
 from typing import Final
 from urllib.parse import unquote
 
-from prometheus_client import CollectorRegistry, ProcessCollector, generate_latest
-from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
-from prometheus_client.registry import Collector
-
 from labrpc.grpc.addresses import listen_when_free
 from labrpc.grpc.client.discovery import ClusterInfo
 from labrpc.grpc.transport import GrpcTransport
@@ -27,7 +23,7 @@ from shardkv.client.credentials import Login, fetch_identity
 from shardkv.client.discovery import find_cluster
 from shardkv.errors import Unauthenticated, Unavailable
 from shardkv.http.message import Request
-from shardkv.http.metrics import MEDIA_TYPE, Family, buckets_of
+from shardkv.http.metrics import MEDIA_TYPE, Family, counter, exposition, gauge, histograms
 from shardkv.http.server import HttpServer
 from shardkv.node.auth.node_tls import reloading_context
 from shardkv.process.event_loop import loop_factory, tune_garbage_collector
@@ -174,13 +170,10 @@ class ClusterStore:
 
 async def _http(gateway: Gateway, host: str, port: int, tls: ssl.SSLContext | None) -> HttpServer:
     """Serve `/metrics`, `/livez` and `/readyz`, which expose no key or user names."""
-    registry = CollectorRegistry(auto_describe=False)
-    registry.register(_GatewayCollector(gateway))
-    ProcessCollector(registry=registry)
 
     def page(path: str) -> tuple[int, bytes]:
         if path == "/metrics":
-            return 200, generate_latest(registry)
+            return 200, exposition(_metrics(gateway))
         if path == "/readyz" and gateway.accounts.failure is not None:
             return 503, b"the cluster has not been reached yet\n"
         if path in ("/livez", "/readyz"):
@@ -201,61 +194,47 @@ async def _http(gateway: Gateway, host: str, port: int, tls: ssl.SSLContext | No
     return server
 
 
-class _GatewayCollector(Collector):
-    """A Prometheus collector that reads the gateway's existing counters."""
-
-    def __init__(self, gateway: Gateway) -> None:
-        self._gateway = gateway
-
-    def collect(self) -> Iterator[Family]:
-        gateway, accounts = self._gateway, self._gateway.accounts
-        control = gateway.admission.control
-        for name, text, value in (
-            (
-                "ready",
-                "1 if the gateway has reached the cluster, otherwise 0.",
-                accounts.failure is None,
-            ),
-            ("connections", "Number of connected clients.", len(gateway.connections)),
-            (
-                "blocked_clients",
-                "Number of clients blocked waiting for a key.",
-                gateway.accounts.blocked,
-            ),
-            ("accounts", "Number of open cluster clients, one per credential.", len(accounts)),
-            ("request_bytes", "Total size in bytes of the requests in flight.", gateway.held_bytes),
-            ("shedding", "1 if the gateway is shedding load, otherwise 0.", control.is_shedding),
-            ("queue_seconds", "Current queueing delay, in seconds.", control.queue_seconds),
-        ):
-            yield GaugeMetricFamily(f"shardkv_redis_{name}", text, value)
-        yield CounterMetricFamily(
-            "shardkv_redis_connections_refused",
-            "Total number of connections closed for lack of capacity.",
-            gateway.connections_refused,
-        )
-        for name, text, label, counts in (
-            ("commands", "Total number of commands started.", "command", gateway.commands),
-            ("errors", "Total number of error replies, by error code.", "error", gateway.errors),
-            (
-                "rejected",
-                "Total number of commands and new connections that were shed, by reason.",
-                "reason",
-                gateway.admission.rejected,
-            ),
-            (
-                "logins",
-                "Total number of AUTH and HELLO AUTH attempts, by outcome.",
-                "outcome",
-                accounts.logins,
-            ),
-        ):
-            family = CounterMetricFamily(f"shardkv_redis_{name}", text, labels=[label])
-            for each, count in counts.items():
-                family.add_metric([each], count)
-            yield family
-        yield HistogramMetricFamily(
-            "shardkv_redis_command_seconds",
-            "Time from the start of a command until its reply is sent, in seconds.",
-            buckets=buckets_of(gateway.latency),
-            sum_value=gateway.latency.total_us / 1e6,
-        )
+def _metrics(gateway: Gateway) -> Iterator[Family]:
+    accounts, control = gateway.accounts, gateway.admission.control
+    for name, text, value in (
+        (
+            "ready",
+            "1 if the gateway has reached the cluster, otherwise 0.",
+            accounts.failure is None,
+        ),
+        ("connections", "Number of connected clients.", len(gateway.connections)),
+        ("blocked_clients", "Number of clients blocked waiting for a key.", accounts.blocked),
+        ("accounts", "Number of open cluster clients, one per credential.", len(accounts)),
+        ("request_bytes", "Total size in bytes of the requests in flight.", gateway.held_bytes),
+        ("shedding", "1 if the gateway is shedding load, otherwise 0.", control.is_shedding),
+        ("queue_seconds", "Current queueing delay, in seconds.", control.queue_seconds),
+    ):
+        yield gauge(f"shardkv_redis_{name}", text, value)
+    yield counter(
+        "shardkv_redis_connections_refused",
+        "Total number of connections closed for lack of capacity.",
+        gateway.connections_refused,
+    )
+    for name, text, label, counts in (
+        ("commands", "Total number of commands started.", "command", gateway.commands),
+        ("errors", "Total number of error replies, by error code.", "error", gateway.errors),
+        (
+            "rejected",
+            "Total number of commands and new connections that were shed, by reason.",
+            "reason",
+            gateway.admission.rejected,
+        ),
+        (
+            "logins",
+            "Total number of AUTH and HELLO AUTH attempts, by outcome.",
+            "outcome",
+            accounts.logins,
+        ),
+    ):
+        yield counter(f"shardkv_redis_{name}", text, counts.items(), label)
+    yield histograms(
+        "shardkv_redis_command_seconds",
+        "Time from the start of a command until its reply is sent, in seconds.",
+        "",
+        gateway.latency,
+    )
