@@ -72,7 +72,6 @@ ACTIONS: Final = {"verify": ("DIR",), "list": ("DIR",), "extract": ("DIR", "NEW_
     type=Seconds(),
     default=WAIT_SECONDS,
     show_default=True,
-    metavar="SECONDS",
     help="How long to wait for consistent snapshots of all groups.",
 )
 @single_option(
@@ -85,7 +84,6 @@ ACTIONS: Final = {"verify": ("DIR",), "list": ("DIR",), "extract": ("DIR", "NEW_
 @single_option(
     "--every",
     type=Seconds(EVERY_SECONDS_MAX),
-    metavar="SECONDS",
     help=f"With --follow, the interval between points; at least 1.  [default: {EVERY_DEFAULT:g}]",
 )
 @single_option(

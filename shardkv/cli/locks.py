@@ -53,7 +53,6 @@ No other client can acquire the lock within this time; see `shardkv/recipes/lock
 @click.option(
     "--wait",
     type=Seconds(WAIT_SECONDS_MAX, allow_zero=True),
-    metavar="SECONDS",
     help="How long to wait for the lock; 0 tries once. [default: no limit]",
 )
 @click.option(
@@ -61,7 +60,6 @@ No other client can acquire the lock within this time; see `shardkv/recipes/lock
     type=Seconds(DAY_SECONDS),
     default=15.0,
     show_default=True,
-    metavar="SECONDS",
     help="How long the lock remains held if this machine fails; at least 5.",
 )
 @click.option(
@@ -221,7 +219,6 @@ RETRY_SECONDS: Final = 1.0
     type=Seconds(DAY_SECONDS),
     default=float(LEASE_SECONDS),
     show_default=True,
-    metavar="SECONDS",
     help="How long KEY remains if this machine fails; at least 5.",
 )
 @escaped_option

@@ -434,7 +434,7 @@ class DiscoveredCluster(NamedTuple):
     help="File with the shared node secret, for clusters with users (env: "
     "SHARDKV_NODE_SECRET_FILE). [default: node.secret of a node directory next to DIR]",
 )
-@click.option("--timeout", type=Seconds(), default=10.0, show_default=True, metavar="SECONDS")
+@click.option("--timeout", type=Seconds(), default=10.0, show_default=True)
 def init(
     data: Path,
     node: str,

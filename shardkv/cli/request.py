@@ -352,7 +352,6 @@ def cluster_options_with_timeout[R](
             type=Seconds(),
             default=seconds,
             show_default=True,
-            metavar="SECONDS",
             help="How long to wait for a response. If set explicitly, also wait for nodes "
             "to start.",
         )
@@ -393,7 +392,9 @@ def run[R](work: Coroutine[Any, Any, R], *, write: bool = False) -> R:
     if write:
         output.defer_output_errors()
     try:
-        return _run_in_new_loop(work)
+        with asyncio.Runner() as runner:
+            runner.get_loop().set_exception_handler(_log_unless_late_grpc_event)
+            return runner.run(work)
     except KeyboardInterrupt:
         if not write:
             raise Interrupted from None
@@ -401,12 +402,6 @@ def run[R](work: Coroutine[Any, Any, R], *, write: bool = False) -> R:
             "interrupted; the outcome is unknown: the write may have been applied or may "
             "still be applied"
         ) from None
-
-
-def _run_in_new_loop[R](work: Coroutine[Any, Any, R]) -> R:
-    with asyncio.Runner() as runner:
-        runner.get_loop().set_exception_handler(_log_unless_late_grpc_event)
-        return runner.run(work)
 
 
 def is_late_grpc_event(context: dict[str, Any]) -> bool:

@@ -241,7 +241,7 @@ INTERVAL_SECONDS: Final = 1.0
     "shardkv top --once --json | jq .rates",
 )
 @click.option(
-    "--interval", type=Seconds(), default=INTERVAL_SECONDS, show_default=True, metavar="SECONDS",
+    "--interval", type=Seconds(), default=INTERVAL_SECONDS, show_default=True,
     help="Time between samples; rates are computed over this interval.",
 )  # fmt: skip
 @click.option("--once", is_flag=True, help="Print one sample after one interval, and exit.")

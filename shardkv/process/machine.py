@@ -12,7 +12,7 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -45,69 +45,55 @@ def node_settings(config: NodeConfig, number: int) -> dict[str, str]:
     return found
 
 
-class NodeSupervisor:
-    """The supervisor of one machine's node processes.
+def _supervise(commands: Mapping[str, Sequence[str]], report: Callable[[str], None]) -> int:
+    """Run nodes until a signal arrives or one fails fatally, and return the exit status.
 
     Args:
         commands: The `shardkv` arguments of each node, by name.
         report: Called with each line for standard error.
     """
+    lifeline, _ = os.pipe()  # The write end stays open, so the nodes stop when this process exits.
+    stop = threading.Event()
 
-    def __init__(
-        self, commands: Mapping[str, Sequence[str]], report: Callable[[str], None]
-    ) -> None:
-        self._commands = list(commands.values())
-        self._names = " ".join(commands)
-        self._report = report
-        # The nodes stop when this process exits.
-        self._lifeline_read, self._lifeline_write = os.pipe()
-        self._stop = threading.Event()
-
-    def run(self) -> int:
-        """Run until a signal arrives or a node fails fatally, and return the exit status."""
-        for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
-            # Under `nohup`, SIGHUP must stay ignored.
-            if number != signal.SIGHUP or signal.getsignal(number) is not signal.SIG_IGN:
-                signal.signal(number, lambda *_: self._stop.set())
-        running = [self._spawn(command) for command in self._commands]
-        status = 0
-        while not self._stop.wait(0.2):
-            for at, process in enumerate(running):
-                if (ended := process.poll()) is None:
-                    continue
-                self._report(f"{' '.join(self._commands[at])} exited with status {ended}")
-                if ended in FATAL_EXIT_STATUSES:
-                    status = ended
-                    self._stop.set()
-                    break
-                self._stop.wait(RESTART_DELAY_SECONDS)
-                if not self._stop.is_set():
-                    running[at] = self._spawn(self._commands[at])
-        return self._stop_all(running) or status
-
-    def _spawn(self, command: Sequence[str]) -> "subprocess.Popen[bytes]":
-        program = [sys.executable, "-P", "-m", "shardkv", *command]
+    def spawn(node: str) -> "subprocess.Popen[bytes]":
         return subprocess.Popen(  # noqa: S603  (our own program, no shell)
-            [*program, "--lifeline", str(self._lifeline_read)],
+            [sys.executable, "-P", "-m", "shardkv", *commands[node], "--lifeline", str(lifeline)],
             stdin=subprocess.DEVNULL,
-            pass_fds=(self._lifeline_read,),
-            env={**without_logins(sources.environment()), SIBLINGS_VARIABLE: self._names},
+            pass_fds=(lifeline,),
+            env={**without_logins(sources.environment()), SIBLINGS_VARIABLE: " ".join(commands)},
             start_new_session=True,  # Only this process receives Ctrl-C.
         )
 
-    def _stop_all(self, running: Sequence["subprocess.Popen[bytes]"]) -> int:
-        """Stop all nodes, and return 1 if any had to be killed."""
-        for process in running:
-            process.terminate()
-        until, killed = time.monotonic() + STOP_SECONDS, 0
-        for process in running:
-            try:
-                process.wait(max(0.0, until - time.monotonic()))
-            except subprocess.TimeoutExpired:
-                process.kill()
-                process.wait()
-                killed = 1
-        return killed
+    for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
+        # Under `nohup`, SIGHUP must stay ignored.
+        if number != signal.SIGHUP or signal.getsignal(number) is not signal.SIG_IGN:
+            signal.signal(number, lambda *_: stop.set())
+    running = {node: spawn(node) for node in commands}
+    while not stop.wait(0.2):
+        for node, process in running.items():
+            if (ended := process.poll()) is None:
+                continue
+            report(f"{' '.join(commands[node])} exited with status {ended}")
+            if ended in FATAL_EXIT_STATUSES:
+                return _stop_all(running.values()) or ended
+            if not stop.wait(RESTART_DELAY_SECONDS):
+                running[node] = spawn(node)
+    return _stop_all(running.values())
+
+
+def _stop_all(running: Collection["subprocess.Popen[bytes]"]) -> int:
+    """Stop all nodes, and return 1 if any had to be killed."""
+    for process in running:
+        process.terminate()
+    until, killed = time.monotonic() + STOP_SECONDS, 0
+    for process in running:
+        try:
+            process.wait(max(0.0, until - time.monotonic()))
+        except subprocess.TimeoutExpired:
+            process.kill()
+            process.wait()
+            killed = 1
+    return killed
 
 
 def run(
@@ -141,4 +127,4 @@ def run(
         name = directory.name if number == 1 else f"{directory.name}-{number}"
         place = str(directory.with_name(name))
         commands[node] = ["auto", "--data", place, "--processes", "1", *others, *words]
-    return NodeSupervisor(commands, report).run()
+    return _supervise(commands, report)
