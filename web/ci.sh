@@ -3,7 +3,6 @@
 # committed assets match a fresh build and are in the wheel. Later sections run even if an earlier one fails.
 cd "$(dirname "$0")" || exit 2
 python=$(cd .. && pwd)/.venv/bin/python
-chromium=${CHROMIUM:-/usr/bin/chromium}
 failed=""
 
 section() {
@@ -14,18 +13,27 @@ section() {
     if "$@"; then :; else failed="$failed $name"; fi
 }
 
-tools() {
-    for tool in node npm; do
-        command -v "$tool" >/dev/null || { echo "$tool is missing: install Node.js 26 or newer" >&2; return 1; }
+# needs PACKAGE SETTING PROGRAM...: installs a browser unless the setting names it or one of its programs is on the PATH.
+needs() {
+    package=$1 setting=$2
+    shift 2
+    for program in "$(printenv "$setting")" "$@"; do
+        command -v "$program" >/dev/null && return
     done
-    if [ ! -x "$chromium" ]; then
-        if [ "$(id -u)" = 0 ] && command -v apt-get >/dev/null; then
-            apt-get update -qq && apt-get install -qq -y --no-install-recommends chromium >/dev/null
-        else
-            echo "$chromium is missing: install it (on Debian: apt-get install chromium), or set CHROMIUM" >&2
-            return 1
-        fi
+    if [ "$(id -u)" = 0 ] && command -v apt-get >/dev/null; then
+        apt-get update -qq && apt-get install -qq -y --no-install-recommends "$package" >/dev/null
+    else
+        echo "$package is missing: install it (on Debian: apt-get install $package), or set $setting" >&2
+        return 1
     fi
+}
+
+tools() {
+    for tool in node npm openssl; do
+        command -v "$tool" >/dev/null || { echo "$tool is missing: install Node.js 26 or newer, and OpenSSL 3" >&2; return 1; }
+    done
+    needs chromium CHROMIUM chromium chromium-browser google-chrome || return 1
+    needs firefox-esr FIREFOX firefox-esr firefox || return 1
     # This fails on an older Node.js, because .npmrc enforces "engines" in package.json.
     npm ci --no-fund --no-audit --loglevel=error
 }
@@ -81,6 +89,7 @@ section unit npx vitest run
 section built built
 section size size
 section wheel wheel
-section browser npx vitest run --config e2e/vitest.config.ts
+section chromium env E2E_BROWSER=chromium npx vitest run --config e2e/vitest.config.ts
+section firefox env E2E_BROWSER=firefox npx vitest run --config e2e/vitest.config.ts login tabs
 
 [ -z "$failed" ] || { echo "web failed:$failed"; exit 1; }

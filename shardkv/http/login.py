@@ -3,7 +3,7 @@
 A browser sends a cookie to every port of a host, so any other service on that host can read it. The
 cookie alone therefore grants only a view of the cluster (`/events` and `/cluster`, which the page
 requests without custom headers). Everything else also requires a second secret, which the page
-stores per tab and sends as `Shardkv-Page`.
+sends as `Shardkv-Page`. It keeps that in local storage, which tabs share but other ports do not.
 
 Both secrets are valid only on this node, and only until it stops. A login also becomes invalid when
 its user's credentials change, or when the token that it was made with expires.
@@ -82,13 +82,16 @@ class UiSessions:
             del self._sessions[self._read_cookie(headers)]
             raise Unauthenticated(str(error)) from None
 
-    async def log_in(self, name: str, secret: str, client: str) -> tuple[UiSession, ReplyHeaders]:
-        """Start a session with a password or token, and return it with the cookie's header."""
+    async def log_in(
+        self, name: str, secret: str, client: str, headers: Headers
+    ) -> tuple[UiSession, ReplyHeaders]:
+        """Replace a request's session with a new one, and return it with the cookie's header."""
         user = await self._logins.verify_login(name, secret, client)
         # A cluster without authentication accepts any login, but as the anonymous user.
         if user.name != name:
             raise InvalidCredentials
         cookie, page = self._new_secret(), self._new_secret()
+        self.log_out(headers)
         self._evict_logins()
         ends = self._logins.now() + LOGIN_SECONDS
         session = self._sessions[cookie] = UiSession(user, page, ends, parse_token(secret))

@@ -128,7 +128,8 @@ async def login(request: RequestContext) -> Reply:
     given = parse_json(await request.body.read(JSON_BODY_BYTES_MAX), fields)
     if len(given) < len(fields):
         raise BadRequest('the JSON body must have the fields "name" and "secret"')
-    session, cookie = await request.state.ui_sessions.log_in(**given, client=request.client)
+    sessions = request.state.ui_sessions
+    session, cookie = await sessions.log_in(**given, client=request.client, headers=request.headers)
     request.principal.audit_login(session.user)
     return json_reply({**_user_document(session.user), "page": session.page}, headers=cookie)
 

@@ -18,7 +18,8 @@ type TransferPhase = 'waiting' | 'rows' | 'changes'
 
 export class Cluster {
   readonly data = mkdtempSync(join(tmpdir(), 'shardkv-web-'))
-  private readonly holds = mkdtempSync(join(tmpdir(), 'shardkv-web-holds-'))
+  private readonly scratch = mkdtempSync(join(tmpdir(), 'shardkv-web-scratch-'))
+  private tls: NodeJS.ProcessEnv | null = null
   private up: ChildProcess | null = null
   private readonly pids = new Map<string, number>()
   private readonly restarted: ChildProcess[] = []
@@ -34,8 +35,23 @@ export class Cluster {
     return cluster
   }
 
+  /** Starts a cluster that serves TLS, with a CA and a certificate that are made as in docs/security.md. */
+  static async secured(): Promise<Cluster> {
+    const cluster = new Cluster(await freePorts(), SHAPE)
+    const file = (name: string) => join(cluster.scratch, name)
+    const issue = (name: string, ...words: string[]) => {
+      const key = ['-newkey', 'ec', '-pkeyopt', 'ec_paramgen_curve:prime256v1', '-nodes', '-keyout', file(`${name}.key`)]
+      execFileSync('openssl', ['req', '-x509', '-days', '90', '-subj', `/CN=${name}`, '-out', file(`${name}.crt`), ...key, ...words], { stdio: 'pipe' })
+    }
+    issue('ca', '-addext', 'keyUsage=critical,keyCertSign')
+    issue('node', '-CA', file('ca.crt'), '-CAkey', file('ca.key'), '-addext', 'basicConstraints=critical,CA:FALSE', '-addext', 'subjectAltName=IP:127.0.0.1')
+    cluster.tls = { SHARDKV_TLS_CA: file('ca.crt'), SHARDKV_TLS_CERT: file('node.crt'), SHARDKV_TLS_KEY: file('node.key') }
+    await cluster.start()
+    return cluster
+  }
+
   page(name: NodeName): string {
-    return `http://127.0.0.1:${this.base + 10 * NODES.indexOf(name) + 2}/`
+    return `${this.tls === null ? 'http' : 'https'}://127.0.0.1:${this.base + 10 * NODES.indexOf(name) + 2}/`
   }
 
   /** Runs `shardkv up`, reusing the existing data directory after a stop. */
@@ -69,7 +85,7 @@ export class Cluster {
 
   /** Makes shard transfers wait in a phase, and returns a function that releases them. See `hooks/sitecustomize.py`. */
   holdTransfers(phase: TransferPhase): () => void {
-    const file = join(this.holds, phase)
+    const file = join(this.scratch, phase)
     writeFileSync(file, '')
     return () => rmSync(file)
   }
@@ -97,12 +113,12 @@ export class Cluster {
 
   async removed(): Promise<void> {
     await this.stop()
-    for (const directory of [this.data, this.holds]) rmSync(directory, { recursive: true, force: true })
+    for (const directory of [this.data, this.scratch]) rmSync(directory, { recursive: true, force: true })
   }
 
-  /** Runs a CLI command with the credentials saved by earlier commands. Throws if it fails. */
-  command(words: string[], typed = ''): void {
-    this.client(['-m', 'shardkv', ...words], typed)
+  /** Runs a CLI command with the credentials saved by earlier commands, and returns its output. Throws if it fails. */
+  command(words: string[], typed = ''): string {
+    return this.client(['-m', 'shardkv', ...words], typed)
   }
 
   /** Runs a Python program in which `shardkv.connect()` reaches the cluster. */
@@ -110,13 +126,13 @@ export class Cluster {
     this.client(['-'], program)
   }
 
-  private client(words: string[], typed: string): void {
-    const env = { ...environment(), SHARDKV_ENDPOINTS: `127.0.0.1:${this.base}`, XDG_CONFIG_HOME: join(this.data, 'config') }
-    execFileSync(PYTHON, words, { cwd: ROOT, env, input: typed, stdio: 'pipe' })
+  private client(words: string[], typed: string): string {
+    const env = { ...environment(), ...this.tls, SHARDKV_ENDPOINTS: `127.0.0.1:${this.base}`, XDG_CONFIG_HOME: join(this.data, 'config') }
+    return execFileSync(PYTHON, words, { cwd: ROOT, env, input: typed, stdio: 'pipe', encoding: 'utf8' })
   }
 
   private run(...words: string[]): ChildProcess {
-    const env = { ...environment(), PYTHONPATH: join(import.meta.dirname, 'hooks'), TEST_HOLDS: this.holds }
+    const env = { ...environment(), ...this.tls, PYTHONPATH: join(import.meta.dirname, 'hooks'), TEST_HOLDS: this.scratch }
     return spawn(PYTHON, ['-m', 'shardkv', ...words], { cwd: ROOT, env, stdio: ['ignore', 'pipe', 'pipe'] })
   }
 }

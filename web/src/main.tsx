@@ -4,10 +4,12 @@ import 'uplot/dist/uPlot.min.css'
 import './styles.css'
 import { App } from './ui/App'
 import { startScheme } from './ui/scheme'
-import { start } from './ui/store'
+import { startHistory } from './ui/store'
+import { startSession } from './ui/user'
 
 startScheme()
-start()
+startHistory()
+startSession()
 createRoot(document.getElementById('root')!).render(
   <StrictMode>
     <App />

@@ -1,11 +1,12 @@
 // Versions have 63 bits but a JavaScript number has only 53, so a version must round-trip as a string.
 
-import { afterEach, expect, test, vi } from 'vitest'
+import { afterEach, beforeEach, expect, test, vi } from 'vitest'
 
 import { stat } from '../src/api/files'
 import { put, read, type Value } from '../src/api/values'
 import { bytesOf } from '../src/model/bytes'
 
+beforeEach(() => vi.stubGlobal('localStorage', { getItem: () => null }))
 afterEach(() => vi.unstubAllGlobals())
 
 test('a version round-trips exactly', async () => {

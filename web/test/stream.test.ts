@@ -1,54 +1,73 @@
 import { afterEach, beforeEach, describe, expect, it, vi } from 'vitest'
-import { watch } from '../src/api/stream'
+import { ask, LOGGED_IN } from '../src/api/http'
+import { watchCluster } from '../src/api/stream'
+import { watch } from '../src/api/watch'
+import { escaped } from '../src/model/bytes'
 import type { Message } from '../src/model/state'
 import { cluster, event } from './documents'
 
-/** A fake EventSource that the test controls. */
+/** A response whose body the test writes. */
 class Source {
   static all: Source[] = []
-  closed = false
-  onerror: (() => void) | null = null
-  private readonly hears = new Map<string, (event: { data: string }) => void>()
+  body!: ReadableStreamDefaultController<Uint8Array>
+  readonly response = new Response(new ReadableStream({ start: (body) => void (this.body = body) }))
 
-  constructor(readonly url: string) {
+  constructor(readonly signal: AbortSignal) {
     Source.all.push(this)
+    signal.addEventListener('abort', () => this.body.error(signal.reason))
   }
-  addEventListener(kind: string, hear: (event: { data: string }) => void) {
-    this.hears.set(kind, hear)
+  async write(text: string, length = Infinity) {
+    const bytes = new TextEncoder().encode(text)
+    for (let at = 0; at < bytes.length; at += length) this.body.enqueue(bytes.slice(at, at + length))
+    await pass(0)
   }
-  close() {
-    this.closed = true
-  }
-  say(kind: string, document: object) {
-    this.hears.get(kind)!({ data: JSON.stringify(document) })
+  say(name: string, document: object) {
+    return this.write(`event: ${name}\ndata: ${JSON.stringify(document)}\n\n`)
   }
 }
 
-const page = { visibilityState: 'visible', seen: () => undefined as void, addEventListener: (_: string, seen: () => void) => (page.seen = seen) }
-const newest = () => Source.all[Source.all.length - 1]!
+const pass = (ms: number) => vi.advanceTimersByTimeAsync(ms)
+const newest = () => Source.all.at(-1)!
+const serve = () => vi.stubGlobal('fetch', async (_: string, { signal }: { signal: AbortSignal }) => new Source(signal).response)
+
+function refuse(status: number, detail: string) {
+  const refusing = vi.fn(async () => Response.json({ type: '/problems/some', detail }, { status }))
+  vi.stubGlobal('fetch', refusing)
+  return refusing
+}
+
+function setHidden(hidden: boolean): void {
+  Object.assign(document, { hidden }).dispatchEvent(new Event('visibilitychange'))
+}
+
 let told: Message[]
+let stop: AbortController
 
 beforeEach(() => {
   vi.useFakeTimers()
+  const stored = new Map<string, string>()
+  vi.stubGlobal('localStorage', { getItem: (key: string) => stored.get(key) ?? null, setItem: stored.set.bind(stored), removeItem: stored.delete.bind(stored) })
+  vi.stubGlobal('window', Object.assign(new EventTarget(), { setTimeout }))
+  vi.stubGlobal('document', new EventTarget())
+  serve()
   Source.all = []
-  page.visibilityState = 'visible'
-  vi.stubGlobal('EventSource', Source)
-  vi.stubGlobal('window', globalThis)
-  vi.stubGlobal('document', page)
-  vi.stubGlobal('fetch', () => Promise.reject(new TypeError('refused')))
   told = []
-  watch((message) => told.push(message))
+  stop = new AbortController()
 })
 
 afterEach(() => {
+  stop.abort()
   vi.unstubAllGlobals()
   vi.useRealTimers()
 })
 
 describe('the event stream', () => {
-  it('delivers snapshots and events', () => {
-    newest().say('cluster', cluster())
-    newest().say('log', event(1, 'node', 'n2 is not responding'))
+  const start = () => watchCluster((message) => told.push(message), stop.signal)
+
+  it('delivers snapshots and events', async () => {
+    start()
+    await newest().say('cluster', cluster())
+    await newest().say('log', event(1, 'node', 'n2 is not responding'))
     expect(told).toEqual([
       { kind: 'cluster', document: cluster() },
       { kind: 'event', document: event(1, 'node', 'n2 is not responding') },
@@ -56,87 +75,92 @@ describe('the event stream', () => {
   })
 
   it('reports a lost connection and reconnects until it succeeds', async () => {
-    newest().onerror!()
-    await vi.advanceTimersByTimeAsync(0)
-    expect(told).toMatchObject([{ kind: 'lost', why: 'The connection failed.' }])
-    for (let tries = 2; tries < 6; tries++) {
-      await vi.advanceTimersByTimeAsync(2000)
-      expect(Source.all).toHaveLength(tries)
-      newest().onerror!()
-    }
-    await vi.advanceTimersByTimeAsync(2000)
-    newest().say('cluster', cluster())
+    start()
+    vi.stubGlobal('fetch', () => Promise.reject(new TypeError('refused')))
+    newest().body.error(new TypeError('reset'))
+    await pass(60_000)
+    expect(told.at(-1)).toMatchObject({ kind: 'lost', why: 'The connection failed.' })
+    serve()
+    await pass(2000)
+    await newest().say('cluster', cluster())
     expect(told.at(-1)).toMatchObject({ kind: 'cluster' })
-    expect(Source.all.filter((source) => !source.closed)).toEqual([newest()])
+    expect(Source.all.filter((source) => !source.signal.aborted)).toEqual([newest()])
   })
 
   it('reports why the node rejected the request', async () => {
-    const problem = { type: '/problems/overloaded', title: 'Too Many Requests', status: 429, detail: 'too many event streams' }
-    vi.stubGlobal('fetch', () => Promise.resolve(new Response(JSON.stringify(problem), { status: 429 })))
-    newest().onerror!()
-    await vi.advanceTimersByTimeAsync(0)
+    refuse(429, 'too many event streams')
+    start()
+    await pass(0)
     expect(told).toMatchObject([{ kind: 'lost', why: 'The node returned an error: too many event streams.' }])
   })
 
-  it('stops retrying when a login is required', async () => {
-    vi.stubGlobal('fetch', async () => new Response('{}', { status: 401 }))
-    newest().onerror!()
-    await vi.advanceTimersByTimeAsync(10_000)
-    expect(told).toEqual([{ kind: 'stranger' }])
-    expect(Source.all).toHaveLength(1)
+  it('waits for a login after a denial', async () => {
+    const requests = refuse(401, 'log in')
+    start()
+    await pass(20_000)
+    expect(requests).toHaveBeenCalledTimes(1)
+    window.dispatchEvent(new Event(LOGGED_IN))
+    await pass(0)
+    expect(requests).toHaveBeenCalledTimes(2)
   })
 
   it('times out when a node keeps the connection open but sends nothing', async () => {
-    newest().say('cluster', cluster())
-    await vi.advanceTimersByTimeAsync(4900)
-    newest().say('cluster', cluster())
-    await vi.advanceTimersByTimeAsync(4900)
-    expect(told).toHaveLength(2)
-    await vi.advanceTimersByTimeAsync(200)
+    start()
+    await pass(4900)
+    await newest().say('cluster', cluster())
+    await pass(4900)
+    expect(told).toHaveLength(1)
+    await pass(200)
     expect(told.at(-1)).toMatchObject({ kind: 'lost', why: 'The node stopped sending events.' })
-    expect(Source.all[0]!.closed).toBe(true)
+    expect(Source.all[0]!.signal.aborted).toBe(true)
   })
 
-  it('closes while the tab is hidden and reopens when it is visible', async () => {
-    newest().say('cluster', cluster())
-    page.visibilityState = 'hidden'
-    page.seen()
-    const said = setInterval(() => newest().closed || newest().say('cluster', cluster()), 1000)
-    await vi.advanceTimersByTimeAsync(29_000)
-    expect(newest().closed).toBe(false)
-    await vi.advanceTimersByTimeAsync(2000)
-    expect(newest().closed).toBe(true)
+  it('closes once the tab has been hidden for a while, and reopens when it is visible', async () => {
+    start()
+    setHidden(true)
+    for (let seconds = 0; seconds < 30; seconds++) {
+      await newest().say('cluster', cluster())
+      await pass(1000)
+    }
+    await pass(60_000)
     expect(told.at(-1)).toEqual({ kind: 'resting' })
-    await vi.advanceTimersByTimeAsync(60_000)
-    expect(Source.all).toHaveLength(1)
-    clearInterval(said)
-    page.visibilityState = 'visible'
-    page.seen()
+    expect(Source.all.map((source) => source.signal.aborted)).toEqual([true])
+    setHidden(false)
     expect(Source.all).toHaveLength(2)
   })
 
-  it('ignores a late error response after reconnecting', async () => {
-    let answer: (reason: Error) => void = () => undefined
-    vi.stubGlobal('fetch', () => new Promise((_, failed) => (answer = failed)))
-    newest().onerror!()
-    page.seen() // the tab becomes visible, so the stream reopens immediately
-    newest().say('cluster', cluster())
-    answer(new TypeError('refused'))
-    await vi.advanceTimersByTimeAsync(0)
-    expect(told.map((message) => message.kind)).toEqual(['cluster'])
-    expect(newest().closed).toBe(false)
+  it('takes the stream back from a tab that relays nothing', async () => {
+    start()
+    localStorage.setItem('shardkv.events', 'a tab that then crashes')
+    window.dispatchEvent(new Event('storage'))
+    await pass(7000)
+    expect(Source.all.map((source) => source.signal.aborted)).toEqual([true])
+    await pass(1000)
+    expect(Source.all).toHaveLength(2)
   })
+})
 
-  it('stays open if the tab is hidden only briefly', async () => {
-    newest().say('cluster', cluster())
-    page.visibilityState = 'hidden'
-    page.seen()
-    await vi.advanceTimersByTimeAsync(3000)
-    page.visibilityState = 'visible'
-    page.seen()
-    newest().say('cluster', cluster())
-    await vi.advanceTimersByTimeAsync(4000)
-    expect(Source.all).toHaveLength(1)
-    expect(newest().closed).toBe(false)
+describe('a watch', () => {
+  const READY = 'retry: 1000\nid: 0\n\nevent: ready\ndata: {}\n\n'
+  const CHANGES = 'event: change\ndata: {"key":"a","value":"1\u20282"}\n\n: still here\n\nevent: change\ndata: {"key_base64":"/w=="}\n\n'
+
+  it.each([1, 7, 1000])('reads chunks of %i bytes, and reports the gap after a silence', async (length) => {
+    const keys: (string | null)[] = []
+    stop.signal.onabort = watch(new Uint8Array(), (key) => keys.push(key && escaped(key)))
+    await newest().write(READY + CHANGES, length)
+    await pass(26_000)
+    await newest().write(READY)
+    expect(keys).toEqual([null, 'a', '\\xff', null])
+    expect(Source.all).toHaveLength(2)
   })
+})
+
+it.each([
+  ['GET', 'not-done'],
+  ['POST', 'unknown'],
+])('a response to %s that is cut off is a transient failure', async (method, sure) => {
+  const answer = await ask('/count', { method })
+  await newest().write('{"cou')
+  newest().body.error(new TypeError('reset'))
+  await expect(answer.json()).rejects.toMatchObject({ isTransient: true, sure })
 })

@@ -354,9 +354,9 @@ def test_ui_login_needs_both_a_cookie_and_a_second_secret(tmp_path: Path) -> Non
     async def scenario(world: World) -> None:
         http, authenticator = world.http, world.fronts[0].logins.authenticator
 
-        async def log_in(shown: str) -> Answer:
+        async def log_in(shown: str, **headers: str) -> Answer:
             body = json.dumps({"name": "ops", "secret": shown}).encode()
-            return await http.ask("POST", "/login", body, JSON)
+            return await http.ask("POST", "/login", body, JSON | headers)
 
         assert (await log_in("wrong")).problem == "wrong-login"
         response = await log_in(secret("ops").token)
@@ -379,7 +379,14 @@ def test_ui_login_needs_both_a_cookie_and_a_second_secret(tmp_path: Path) -> Non
         )
         authenticator.replace(UserIndex(3, TABLE))
         assert (await http.get("/cluster", **both)).status == 200
-        assert (await http.ask("POST", "/logout", headers=alone)).status == 204
-        assert (await http.get("/cluster", **both)).problem == "login-required"
+
+        assert (await log_in("wrong", **alone)).problem == "wrong-login"
+        assert (await http.get("/cluster", **both)).status == 200
+        response = await log_in(secret("ops").token, **alone)
+        assert (await http.get("/cluster", **both)).problem == "login-required", "it was replaced"
+        second = {"cookie": response.headers["set-cookie"].partition("; ")[0]}
+        assert (await http.get("/cluster", **second)).status == 200
+        assert (await http.ask("POST", "/logout", headers=second)).status == 204
+        assert (await http.get("/cluster", **second)).problem == "login-required"
 
     with_world(tmp_path, scenario, table=TABLE, get_writes=True)

@@ -26,7 +26,7 @@ export function urlOf(key: Uint8Array): string {
 
 /** Fetches the whole file. There is no timeout, because a file can have any size. */
 export async function content(key: Uint8Array): Promise<Blob> {
-  const answer = await ask(urlOf(key), { cache: 'no-store', signal: null })
+  const answer = await ask(urlOf(key), { cache: 'no-store' }, null)
   try {
     return await answer.blob()
   } catch {

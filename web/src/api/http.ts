@@ -23,32 +23,41 @@ export class Refused extends Error {
 
 const TIMEOUT_MS = 70_000
 export const PAGE_SECRET = 'shardkv.page'
-export const LOGIN_REQUIRED = 'shardkv-login-required' // name of an event dispatched on `window`
+
+// Names of events that are dispatched on `window`.
+export const LOGIN_REQUIRED = 'shardkv-login-required' // the node has rejected a request as unauthenticated
+export const LOGGED_IN = 'shardkv-logged-in' // the login form has closed
+export const RECONNECTED = 'shardkv-reconnected' // the node responds again after a failure
 
 /** Returns the CSRF header, which cross-origin pages cannot send (see shardkv/http/browser_origin.py). */
-export function own(): Record<string, string> {
-  return { 'shardkv-page': sessionStorage.getItem(PAGE_SECRET) ?? '1' }
+function own(): Record<string, string> {
+  return { 'shardkv-page': localStorage.getItem(PAGE_SECRET) ?? '1' }
 }
 
-export async function ask(path: string, init: RequestInit = {}): Promise<Response> {
-  let answer: Response
+/**
+ * Sends a request, and throws `Refused` unless it succeeds. So do the methods that read the response's whole body.
+ *
+ * The timeout includes the body, and applies in addition to the caller's signal. With null, there is none.
+ */
+export async function ask(path: string, init: RequestInit = {}, timeoutMs: number | null = TIMEOUT_MS): Promise<Response> {
   const writes = !['GET', 'HEAD'].includes(init.method ?? 'GET')
-  try {
-    answer = await fetch(path, { signal: AbortSignal.timeout(TIMEOUT_MS), ...init, headers: { ...init.headers, ...own() } })
-  } catch {
-    throw new Refused(
-      0,
-      'unreachable',
-      writes
-        ? 'The node did not respond. Check whether the change was applied before you repeat it.'
-        : 'The node did not respond.',
-      writes ? 'unknown' : 'not-done',
-    )
+  const unreachable = (what: string) => (): never => {
+    if (!writes) throw new Refused(0, 'unreachable', what, 'not-done')
+    throw new Refused(0, 'unreachable', `${what} Check whether the change was applied before you repeat it.`, 'unknown')
   }
-  if (answer.ok) return answer
-  const refused = await refusal(answer)
-  if (refused.name === 'login-required') window.dispatchEvent(new Event(LOGIN_REQUIRED))
-  throw refused
+  const signals = [init.signal ?? null, timeoutMs === null ? null : AbortSignal.timeout(timeoutMs)].filter((signal) => signal !== null)
+  const request = { ...init, signal: AbortSignal.any(signals), headers: { ...init.headers, ...own() } }
+  const answer = await fetch(path, request).catch(unreachable('The node did not respond.'))
+  if (!answer.ok) {
+    const refused = await refusal(answer)
+    if (refused.name === 'login-required' && path !== '/whoami') window.dispatchEvent(new Event(LOGIN_REQUIRED))
+    throw refused
+  }
+  for (const method of ['json', 'text', 'arrayBuffer', 'blob'] as const) {
+    const read = answer[method].bind(answer)
+    answer[method] = () => read().catch(unreachable('The connection closed in the middle of the response.'))
+  }
+  return answer
 }
 
 async function refusal(answer: Response): Promise<Refused> {
@@ -56,7 +65,9 @@ async function refusal(answer: Response): Promise<Refused> {
   const sure = answer.status === 504 || answer.status === 500 ? 'unknown' : 'not-done'
   try {
     const problem = (await answer.json()) as ProblemDocument
-    return new Refused(answer.status, problem.type.replace('/problems/', ''), problem.detail, sure)
+    const name = problem.type.replace('/problems/', '')
+    // The node's own text explains how to log in on the command line.
+    return new Refused(answer.status, name, name === 'login-required' ? 'the node required a login.' : problem.detail, sure)
   } catch {
     return new Refused(answer.status, 'refused', `The node returned HTTP ${answer.status}.`, sure)
   }

@@ -17,12 +17,12 @@ type Row = { key?: string; key_base64?: string; version: number; is_prefix?: boo
 /** Requests one page of a listing of keys or records. */
 export function askPage(path: string, token: string | null, signal: AbortSignal): Promise<Response> {
   const position = token === null ? '' : `&token=${percentEncoded(bytesOf(token))}`
-  return ask(`${path}&limit=${PAGE_KEYS}${position}`, { signal: AbortSignal.any([signal, AbortSignal.timeout(PAGE_TIMEOUT_MS)]) })
+  return ask(`${path}&limit=${PAGE_KEYS}${position}`, { signal }, PAGE_TIMEOUT_MS)
 }
 
 /** Requests a count of keys or records. */
 export async function askCount(path: string, signal: AbortSignal): Promise<number> {
-  const answer = await ask(path, { signal: AbortSignal.any([signal, AbortSignal.timeout(COUNT_TIMEOUT_MS)]) })
+  const answer = await ask(path, { signal }, COUNT_TIMEOUT_MS)
   return ((await answer.json()) as { count: number }).count
 }
 

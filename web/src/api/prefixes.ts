@@ -12,9 +12,8 @@ const SETTLE_ROUNDS_MAX = 10 // the count also falls if keys expire or another c
 type Line = { deleted?: number; end?: boolean; problem?: ProblemDocument }
 
 export async function wouldRemove(selection: Selection, signal?: AbortSignal): Promise<number> {
-  const timeout = AbortSignal.timeout(COUNT_TIMEOUT_MS)
   try {
-    const answer = await ask(`/kv?${deleteQuery(selection)}&dry_run=true`, { method: 'DELETE', signal: signal ? AbortSignal.any([signal, timeout]) : timeout })
+    const answer = await ask(`/kv?${deleteQuery(selection)}&dry_run=true`, { method: 'DELETE', signal: signal ?? null }, COUNT_TIMEOUT_MS)
     return ((await answer.json()) as { would_delete: number }).would_delete
   } catch (error) {
     if (!(error instanceof Refused) || error.name !== 'unreachable') throw error
@@ -59,7 +58,7 @@ async function countSettled(selection: Selection): Promise<number> {
 /** Returns true if the delete has finished, and false if it was stopped. */
 async function streamDelete(selection: Selection, stop: AbortSignal, tell: (deleted: number) => void): Promise<boolean> {
   try {
-    const answer = await ask(`/kv?${deleteQuery(selection)}`, { method: 'DELETE', headers: { accept: 'application/x-ndjson' }, signal: stop })
+    const answer = await ask(`/kv?${deleteQuery(selection)}`, { method: 'DELETE', headers: { accept: 'application/x-ndjson' }, signal: stop }, null)
     const pieces = answer.body!.pipeThrough(new TextDecoderStream()).getReader()
     let rest = ''
     for (let piece = await pieces.read(); !piece.done; piece = await pieces.read()) {

@@ -1,96 +1,52 @@
-// Subscribes to the node's server-sent events while the page is visible, and reconnects automatically.
+// Follows the cluster's snapshots and events. One tab reads the stream, and relays its messages to the others.
 
-import type { ClusterDocument, EventDocument, ProblemDocument } from '../model/documents'
+import type { ClusterDocument, EventDocument } from '../model/documents'
 import type { Message } from '../model/state'
+import { follow, type Reader, RETRY_MS_MAX } from './events'
+import { takeOver, whileInUse } from './tabs'
 
-const RETRY_MS = [500, 1000, 1000, 2000]
-const SILENT_MS = 5000 // a hung node keeps its connections open but sends nothing
-const REASON_MS = 2000
-const REST_MS = 30_000 // browsers limit connections per host, so a background tab closes its stream
+const NAME = 'shardkv.events'
+const SILENT_MS = 5000
+/** The tab that reads the stream relays a snapshot or a failure sooner than this, unless it has crashed or is frozen. */
+const ABANDONED_MS = SILENT_MS + RETRY_MS_MAX + 1000
 
-export function watch(tell: (message: Message) => void): void {
-  let source: EventSource | null = null
-  let silence: number | undefined
-  let retry: number | undefined
-  let rest: number | undefined
-  let tries = 0
-  let resting = false
-
-  const stop = () => {
-    source?.close()
-    source = null
-    clearTimeout(silence)
-    clearTimeout(retry)
-  }
-
-  const lost = (why: string) => {
-    stop()
-    tell({ kind: 'lost', at: Date.now(), why })
-    retry = window.setTimeout(open, RETRY_MS[Math.min(tries++, RETRY_MS.length - 1)])
-  }
-
-  const heard = () => {
-    clearTimeout(silence)
-    silence = window.setTimeout(() => lost('The node stopped sending events.'), SILENT_MS)
-  }
-
-  function open() {
-    stop()
-    resting = false
-    const opened = new EventSource('/events')
-    source = opened
-    heard()
-    opened.addEventListener('cluster', (event) => {
-      tries = 0
-      heard()
-      tell({ kind: 'cluster', document: JSON.parse(event.data) as ClusterDocument })
-    })
-    opened.addEventListener('log', (event) => {
-      heard()
-      tell({ kind: 'event', document: JSON.parse(event.data) as EventDocument })
-    })
-    opened.onerror = () => {
-      if (source !== opened) return
-      stop()
-      void reason().then((why) => {
-        if (source !== null || resting) return // the stream was reopened or paused in the meantime
-        if (why === null) tell({ kind: 'stranger' })
-        else lost(why)
-      })
-    }
-  }
-
-  document.addEventListener('visibilitychange', () => {
-    clearTimeout(rest)
-    if (document.visibilityState === 'hidden') {
-      rest = window.setTimeout(() => {
-        stop()
-        resting = true
-        tell({ kind: 'resting' })
-      }, REST_MS)
-    } else if (source === null) {
-      open()
-    }
-  })
-  open()
+/** Calls `tell` with each message until `signal` aborts. */
+export function watchCluster(tell: (message: Message) => void, signal: AbortSignal): void {
+  whileInUse((stop) => share(tell, stop), signal, () => tell({ kind: 'resting' }))
 }
 
-/**
- * Returns the reason why the stream failed, or null if a login is required.
- *
- * EventSource does not expose the error, so this repeats the request with `fetch`.
- */
-async function reason(): Promise<string | null> {
-  try {
-    const answer = await fetch('/events', { signal: AbortSignal.timeout(REASON_MS) })
-    if (answer.ok) {
-      await answer.body?.cancel()
-      return 'The event stream was closed.'
-    }
-    if (answer.status === 401) return null
-    const problem = (await answer.json()) as ProblemDocument
-    return `The node returned an error: ${problem.detail}.`
-  } catch {
-    return 'The connection failed.'
+/** A tab starts by taking the stream over, because only a new stream repeats the earlier events. */
+function share(tell: (message: Message) => void, signal: AbortSignal): void {
+  const tabs = new BroadcastChannel(NAME)
+  let timer: number | undefined
+  const heard = (message: Message) => {
+    expectMore()
+    tell(message)
   }
+  const relay = (message: Message) => {
+    tabs.postMessage(message)
+    heard(message)
+  }
+  const reader: Reader = {
+    silentMs: SILENT_MS,
+    event: (name, document) => {
+      if (name === 'cluster') relay({ kind: 'cluster', document: document as ClusterDocument })
+      if (name === 'log') relay({ kind: 'event', document: document as EventDocument })
+    },
+    failed: (why) => relay({ kind: 'lost', at: Date.now(), why }),
+  }
+  const take = takeOver(NAME, (stop) => void follow('/events', reader, stop), signal, () => take())
+  function expectMore() {
+    clearTimeout(timer)
+    timer = window.setTimeout(() => {
+      take()
+      expectMore()
+    }, ABANDONED_MS)
+  }
+  expectMore()
+  tabs.onmessage = (event: MessageEvent<Message>) => heard(event.data)
+  signal.addEventListener('abort', () => {
+    clearTimeout(timer)
+    tabs.close()
+  })
 }

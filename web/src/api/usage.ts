@@ -7,7 +7,7 @@ import { ask } from './http'
 /** Scans the keys under a prefix. The scan has no time limit, and the node stops it if `signal` aborts. */
 export async function usage(prefix: Uint8Array, delimiter: Uint8Array, limit: number, signal: AbortSignal): Promise<UsageDocument> {
   const query = `prefix=${percentEncoded(prefix)}&delimiter=${percentEncoded(delimiter)}&limit=${limit}`
-  return (await (await ask(`/usage?${query}`, { signal })).json()) as UsageDocument
+  return (await (await ask(`/usage?${query}`, { signal }, null)).json()) as UsageDocument
 }
 
 /** Returns the recent traffic. With a limit of 0, it has only shards and needs no key permissions. */

@@ -1,57 +1,26 @@
-// Watches for key changes while the page is visible.
+// Watches for key changes in the tab that was used last. Screens also poll, so a watch only makes them quicker.
 
 import { percentEncoded } from '../model/bytes'
-import { type News, NewsReader } from '../model/news'
-import { own } from './http'
+import type { News } from '../model/news'
+import { follow, type Reader } from './events'
+import { keyOf } from './keys'
+import { takeOver, whileInUse } from './tabs'
 
-const RETRY_MS = 2000
-const REST_MS = 30_000 // as in stream.ts, a background tab closes its connection
+const SILENT_MS = 25_000 // the node sends a keepalive every 10 s
 
-/** Calls `tell` for each changed key under `prefix`. Returns a function that cancels the watch. */
+/** Calls `tell` for each changed key under `prefix`, and with null after a gap. Returns a function that cancels the watch. */
 export function watch(prefix: Uint8Array, tell: (news: News) => void): () => void {
-  let reading: AbortController | null = null
-  let timer: number | undefined
-  let ended = false
-
-  async function read(stop: AbortController) {
-    try {
-      const answer = await fetch(`/watch?prefix=${percentEncoded(prefix)}`, { headers: own(), signal: stop.signal })
-      if (answer.ok && answer.body !== null) {
-        const reader = new NewsReader()
-        const pieces = answer.body.pipeThrough(new TextDecoderStream()).getReader()
-        for (let piece = await pieces.read(); !piece.done; piece = await pieces.read()) reader.take(piece.value).forEach(tell)
-      }
-    } catch (error) {
-      if (stop.signal.aborted) return
-      if (!(error instanceof TypeError)) throw error // fetch reports network errors as TypeError
-    }
-    if (reading === stop && !ended) timer = window.setTimeout(open, RETRY_MS)
+  const reader: Reader = {
+    silentMs: SILENT_MS,
+    event: (name, document) => {
+      if (name === 'ready') tell(null)
+      if (name === 'change') tell(keyOf(document as Parameters<typeof keyOf>[0]))
+    },
   }
-
-  function open() {
-    clearTimeout(timer)
-    reading?.abort()
-    reading = new AbortController()
-    void read(reading)
-  }
-
-  function rest() {
-    reading?.abort()
-    reading = null
-  }
-
-  function turned() {
-    clearTimeout(timer)
-    if (document.visibilityState === 'hidden') timer = window.setTimeout(rest, REST_MS)
-    else if (reading === null) open()
-  }
-
-  document.addEventListener('visibilitychange', turned)
-  open()
-  return () => {
-    ended = true
-    document.removeEventListener('visibilitychange', turned)
-    clearTimeout(timer)
-    rest()
-  }
+  const ended = new AbortController()
+  whileInUse((signal) => {
+    const take = takeOver('shardkv.watch', (stop) => void follow(`/watch?prefix=${percentEncoded(prefix)}`, reader, stop), signal)
+    for (const use of ['focus', 'pointerdown', 'keydown']) window.addEventListener(use, take, { signal, capture: true })
+  }, ended.signal)
+  return () => ended.abort()
 }

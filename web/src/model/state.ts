@@ -9,7 +9,7 @@ export type Connection =
   | { state: 'connecting' }
   | { state: 'live' }
   | { state: 'resting' } // the tab is hidden and has closed its connection
-  | { state: 'stranger' } // the node requires a login
+  | { state: 'stranger' } // the node requires a login, so the page has forgotten the cluster
   | { state: 'lost'; since: number; why: string } // milliseconds since the epoch
 
 export type State = {
@@ -28,6 +28,7 @@ export type Message =
   | { kind: 'lost'; at: number; why: string }
   | { kind: 'resting' }
   | { kind: 'stranger' }
+  | { kind: 'connecting' }
   | { kind: 'history'; history: readonly Sample[] } // restored from session storage after a reload
   | { kind: 'past'; document: PastDocument } // fetched from /cluster/past
 
@@ -69,7 +70,9 @@ export function reduced(state: State, message: Message): State {
     case 'resting':
       return { ...state, connection: { state: 'resting' } }
     case 'stranger':
-      return { ...state, connection: { state: 'stranger' } }
+      return { ...EMPTY, version: state.version, connection: { state: 'stranger' } }
+    case 'connecting':
+      return { ...state, connection: { state: 'connecting' } }
     case 'history':
       return state.history.length === 0 ? { ...state, history: message.history } : state
     case 'past':
@@ -78,9 +81,7 @@ export function reduced(state: State, message: Message): State {
 }
 
 function seen(state: State, now: ClusterDocument): State {
-  // After a login in another tab, snapshots arrive here too, but this tab must still log in to access keys.
-  const stays = state.connection.state === 'live' || state.connection.state === 'stranger'
-  const live: Connection = stays ? state.connection : { state: 'live' }
+  const live: Connection = state.connection.state === 'live' ? state.connection : { state: 'live' }
   // A node that has just started reports no shards yet. Keep the migration state that the page already has.
   const blank = now.shards.length === 0 && state.cluster !== null && state.cluster.shards.length > 0
   return {

@@ -10,10 +10,11 @@ import { Keys } from './Keys'
 import { Notice } from './Notice'
 import { Overview } from './Overview'
 import { Shards } from './Shards'
-import { Login } from './Login'
+import { Login, LogoutBanner } from './Login'
 import { useKnown } from './store'
 import { UnsavedQuestion } from './unsaved'
 import { Usage } from './Usage'
+import { useSession } from './user'
 import { useOpen, useView } from './views'
 
 const SHOWN: Record<ViewName, () => ReactNode> = {
@@ -28,26 +29,34 @@ export function App() {
   const view = useView()
   const there = useKnown((state) => state.cluster !== null)
   const lost = useKnown((state) => state.connection.state === 'lost')
-  const stranger = useKnown((state) => state.connection.state === 'stranger')
+  const session = useSession()
+  const { reason } = session
   const View = SHOWN[view]
   const open = useOpen()
-  const title = open.kind === 'key' ? escaped(open.key) : VIEWS[view]
+  const title = reason !== null ? 'Log in' : open.kind === 'key' ? escaped(open.key) : VIEWS[view]
 
   useEffect(() => {
     document.title = `${title} – shardkv`
   }, [title])
 
   return (
-    <Acting>
+    <Acting key={session.view}>
       <a className="skip" href="#main" onClick={skip}>
         Skip to content
       </a>
       <Header />
+      <LogoutBanner />
       <Banner />
       <RebalancingBanner />
       <main id="main" tabIndex={-1} className={lost && there ? 'stale' : undefined}>
-        {stranger && <h1 className="unseen">Authentication required</h1>}
-        {stranger ? <Login /> : there || view === 'keys' ? <View /> : <Waiting />}
+        {reason !== null && (
+          <>
+            <h1 className="unseen">Authentication</h1>
+            <Login reason={reason} />
+          </>
+        )}
+        {/* The form hides a user's view without unmounting it, so that unsaved text survives. */}
+        {(reason === null || session.owner !== null) && <div hidden={reason !== null}>{there || view === 'keys' ? <View /> : <Waiting />}</div>}
       </main>
       <Announcer />
       <Notice />

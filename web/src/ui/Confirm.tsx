@@ -5,6 +5,7 @@ import { Button, Dialog, Heading, Modal, ModalOverlay } from 'react-aria-compone
 import { type Outcome, OutcomeView, useAction } from './action'
 import { useDeliberate } from './deliberate'
 import { notify } from './Notice'
+import { useSession } from './user'
 
 /** What a long action uses to show its progress, and to learn that the user has pressed Stop. */
 export type Progress = { stop: AbortSignal; report: (words: string) => void }
@@ -33,6 +34,7 @@ export function Confirm({ title, verb, input = verb, isDanger, isDisabled, isSto
   useEffect(() => () => stopper.current?.abort(), [])
   const stage = busy ? 'running' : outcome?.tone === 'good' ? 'done' : 'asking'
   const isArmed = useDeliberate(`${stage} ${input}`)
+  const isCovered = useSession().reason !== null // by the login form
 
   const submit = (event: FormEvent) => {
     event.preventDefault()
@@ -51,7 +53,7 @@ export function Confirm({ title, verb, input = verb, isDanger, isDisabled, isSto
   }
 
   return (
-    <ModalOverlay className="overlay" isOpen onOpenChange={close} isKeyboardDismissDisabled={busy}>
+    <ModalOverlay className="overlay" isOpen={!isCovered} onOpenChange={close} isKeyboardDismissDisabled={busy}>
       <Modal className="modal">
         <Dialog className="dialog" role={role}>
           <form onSubmit={submit}>

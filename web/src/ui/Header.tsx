@@ -1,13 +1,15 @@
 import { Button, Menu, MenuItem, MenuTrigger, Popover } from 'react-aria-components'
-import { logout, user } from '../api/login'
-import { hrefOf, VIEWS, type ViewName } from '../model/places'
+import { standing } from '../model/health'
 import { ActionsMenu } from './ActionsMenu'
+import { LoginButton } from './Login'
+import { Navigation } from './Navigation'
+import { Mark } from './parts'
 import { choose, type Scheme, useScheme } from './scheme'
 import { useKnown } from './store'
-import { useView } from './views'
+import { useSession } from './user'
 
 export function Header() {
-  const view = useView()
+  const { reason } = useSession()
   return (
     <header className="top">
       <a className="brand" href="#/" aria-label="shardkv, overview">
@@ -19,49 +21,35 @@ export function Header() {
         </svg>
         <span>shardkv</span>
       </a>
-      <nav aria-label="Views">
-        {(Object.keys(VIEWS) as ViewName[]).map((name) => (
-          <a key={name} href={hrefOf(name)} aria-current={view === name ? 'page' : undefined}>
-            {VIEWS[name]}
-          </a>
-        ))}
-      </nav>
+      <Navigation />
       <div className="top-end">
         <Link />
-        <ActionsMenu />
-        <Logout />
+        {reason === null && <ActionsMenu />}
+        <LoginButton />
         <SchemeMenu />
       </div>
     </header>
   )
 }
 
-/** Shows the connection state and the node that the page is connected to. */
+/** Shows the connection state and the cluster's health, because the banner scrolls out of view. */
 function Link() {
-  const connection = useKnown((state) => state.connection)
-  const by = useKnown((state) => state.cluster?.by ?? null)
+  const { state } = useKnown((known) => known.connection)
+  const by = useKnown((known) => known.cluster?.by ?? null)
+  const health = useKnown((known) => (known.cluster === null ? null : standing(known.cluster).tone))
+  const trouble = state === 'lost' ? 'bad' : state === 'live' && (health === 'bad' || health === 'warn') ? health : null
   const words = {
     connecting: 'connecting',
-    live: by === null ? 'connected' : `connected to ${by}`,
+    live: `${trouble === null ? '' : trouble === 'bad' ? 'outage; ' : 'degraded; '}connected to ${by}`,
     resting: 'paused',
     stranger: 'not logged in',
     lost: `disconnected from ${by ?? 'the node'}`,
-  }[connection.state]
+  }[state]
   return (
-    <span className={`link link-${connection.state}`} role="status">
-      <span className="dot" aria-hidden="true" />
+    <span className={`link link-${trouble ?? state}`} role="status" aria-label="Connection">
+      {trouble === null ? <span className="dot" aria-hidden="true" /> : <Mark tone={trouble} />}
       <span className="link-words">{words}</span>
     </span>
-  )
-}
-
-function Logout() {
-  const name = user()
-  if (name === null) return null
-  return (
-    <Button className="button" onPress={() => void logout()}>
-      Log out {name}
-    </Button>
   )
 }
 

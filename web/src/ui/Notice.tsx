@@ -14,7 +14,11 @@ let timer: number | undefined
 export function notify(message: Message): void {
   notice.set(message)
   clearTimeout(timer)
-  timer = window.setTimeout(() => notice.set(null), SHOWN_MS)
+  timer = window.setTimeout(dismissNotice, SHOWN_MS)
+}
+
+export function dismissNotice(): void {
+  notice.set(null)
 }
 
 export function Notice() {

@@ -1,9 +1,10 @@
 // Loads data from the node and keeps it current, or marks it as old. Every read of the UI goes through `useReport`.
 
 import { useCallback, useEffect, useRef, useState } from 'react'
-import { Refused } from '../api/http'
+import { LOGGED_IN, RECONNECTED, Refused } from '../api/http'
 import { timeOfDay } from '../model/format'
 import { Mark } from './parts'
+import { isLocked } from './user'
 
 export type Load<T> = (signal: AbortSignal) => Promise<T>
 
@@ -20,6 +21,7 @@ const PENDING = { value: null, at: null, error: null }
 
 /**
  * Loads a report whenever the identity of `load` changes, and retries until a transient failure has passed.
+ * It also loads it after a login, and when the page has reconnected to the node.
  *
  * With `everyMs`, it loads the report again that long after each response, and at once when a hidden tab is shown.
  */
@@ -56,12 +58,13 @@ export function useReport<T>(load: Load<T> | null, everyMs: number | null = null
       if (stop.signal.aborted) return
       clearTimeout(timer)
       setLast({ load, reading })
-      if (pause !== null) timer = window.setTimeout(() => (document.hidden ? (isDue = true) : void refresh()), pause)
+      if (pause !== null) timer = window.setTimeout(() => (document.hidden || isLocked() ? (isDue = true) : void refresh()), pause)
     }
     // Requests take turns, so that an older response never replaces a newer one.
     const refresh = () => (queued ??= running = running.then(read))
 
     document.addEventListener('visibilitychange', () => isDue && !document.hidden && void refresh(), { signal: stop.signal })
+    for (const gap of [LOGGED_IN, RECONNECTED]) window.addEventListener(gap, () => void refresh(), { signal: stop.signal })
     current.current = refresh
     void refresh()
     return () => {

@@ -1,9 +1,9 @@
 // The global state store and its React hook.
 
 import { useSyncExternalStore } from 'react'
-import { LOGIN_REQUIRED } from '../api/http'
+import { RECONNECTED } from '../api/http'
 import { past } from '../api/past'
-import { watch } from '../api/stream'
+import { watchCluster } from '../api/stream'
 import type { Sample } from '../model/history'
 import { EMPTY, type Message, reduced, type State } from '../model/state'
 
@@ -13,8 +13,10 @@ const readers = new Set<() => void>()
 function tell(message: Message): void {
   const next = reduced(state, message)
   if (next === state) return
+  const isBack = state.connection.state === 'lost' && next.connection.state === 'live'
   state = next
   for (const read of readers) read()
+  if (isBack) window.dispatchEvent(new Event(RECONNECTED))
 }
 
 function subscribe(read: () => void): () => void {
@@ -33,8 +35,8 @@ export function known(): State {
 
 const KEPT = 'shardkv.history'
 
-/** Starts watching the cluster, and seeds the charts from session storage and from the nodes' history. */
-export function start(): void {
+/** Keeps the charts across a reload. */
+export function startHistory(): void {
   try {
     const kept = sessionStorage.getItem(KEPT)
     if (kept !== null) tell({ kind: 'history', history: JSON.parse(kept) as Sample[] })
@@ -42,7 +44,21 @@ export function start(): void {
     sessionStorage.removeItem(KEPT) // the data is invalid or truncated, so discard it
   }
   window.addEventListener('pagehide', () => sessionStorage.setItem(KEPT, JSON.stringify(state.history)))
-  window.addEventListener(LOGIN_REQUIRED, () => tell({ kind: 'stranger' }))
-  watch(tell)
-  void past().then((document) => document !== null && tell({ kind: 'past', document }))
+}
+
+let watching: AbortController | null = null
+
+/** Starts watching the cluster, and seeds the charts from the nodes' history. */
+export function connect(): void {
+  watching = new AbortController()
+  const { signal } = watching
+  tell({ kind: 'connecting' })
+  watchCluster(tell, signal)
+  void past().then((document) => document !== null && !signal.aborted && tell({ kind: 'past', document }))
+}
+
+/** Stops watching the cluster and forgets it, because a login is required. */
+export function disconnect(): void {
+  watching?.abort()
+  tell({ kind: 'stranger' })
 }

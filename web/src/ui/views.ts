@@ -101,6 +101,12 @@ export function showInstead(parameters: URLSearchParams): void {
   replace({ ...shown.get(), parameters })
 }
 
+/** Goes to the overview without asking, and replaces the current address, which may name a key. */
+export function startOver(): void {
+  history.replaceState({ index: shownIndex }, '', '#/')
+  arrive()
+}
+
 /** Opens a key beside the current listing. */
 export function open(what: Open): void {
   go({ ...shown.get(), open: what })
