@@ -90,6 +90,8 @@ section built built
 section size size
 section wheel wheel
 section chromium env E2E_BROWSER=chromium npx vitest run --config e2e/vitest.config.ts
-section firefox env E2E_BROWSER=firefox npx vitest run --config e2e/vitest.config.ts login tabs
+# Firefox repeats the everyday jobs.
+section firefox env E2E_BROWSER=firefox npx vitest run --config e2e/vitest.config.ts \
+    actions delete login permissions places records tabs usage
 
 [ -z "$failed" ] || { echo "web failed:$failed"; exit 1; }
