@@ -1,8 +1,8 @@
 import { type FormEvent, useState } from 'react'
-import { Button } from 'react-aria-components'
 import * as values from '../api/values'
 import { complaint, unescaped } from '../model/bytes'
 import { OutcomeView, useAction } from './action'
+import { ActionButton } from './ActionButton'
 import { Field } from './fields'
 import { notify } from './Notice'
 import { useUnsaved } from './unsaved'
@@ -32,9 +32,9 @@ export function Append({ name, to, written }: Props) {
     <form className="append" onSubmit={submit}>
       <div className="find">
         <Field label="Append" value={text} onChange={setText} wrong={wrong} placeholder="text, or \x0a for a byte" mono />
-        <Button type="submit" className="button" isPending={!isReady}>
+        <ActionButton type="submit" className="button" isReady={isReady}>
           Append
-        </Button>
+        </ActionButton>
       </div>
       <OutcomeView outcome={outcome} busy={busy} />
     </form>

@@ -1,8 +1,9 @@
 // The one dialog that confirms an action. It stays open until it can say what happened.
 
 import { type FormEvent, type ReactNode, useEffect, useRef, useState } from 'react'
-import { Button, Dialog, Heading, Modal, ModalOverlay } from 'react-aria-components'
+import { Dialog, Heading, Modal, ModalOverlay } from 'react-aria-components'
 import { type Outcome, OutcomeView, useAction } from './action'
+import { ActionButton } from './ActionButton'
 import { useDeliberate } from './deliberate'
 import { notify } from './Notice'
 import { useSession } from './user'
@@ -35,11 +36,12 @@ export function Confirm({ title, verb, input = verb, isDanger, isDisabled, isSto
   const stage = busy ? 'running' : outcome?.tone === 'good' ? 'done' : 'asking'
   const isArmed = useDeliberate(`${stage} ${input}`)
   const isCovered = useSession().reason !== null // by the login form
+  const isReady = stage === 'asking' && !isDisabled && isArmed
 
   const submit = (event: FormEvent) => {
     event.preventDefault()
     event.stopPropagation() // React bubbles events out of a portal, into a form that may contain this component
-    if (stage !== 'asking' || isDisabled || !isArmed) return
+    if (!isReady) return
     stopper.current = new AbortController()
     const stop = stopper.current.signal
     setProgress(null)
@@ -62,17 +64,17 @@ export function Confirm({ title, verb, input = verb, isDanger, isDisabled, isSto
             {busy && progress !== null ? <p role="status">{progress}</p> : <OutcomeView outcome={withoutRetry(outcome)} busy={busy} />}
             {busy && !isStoppable && <p className="soft small">The request has been sent, and can no longer be canceled.</p>}
             <div className="buttons">
-              <Button
+              <ActionButton
                 className="button"
-                isPending={stage !== 'asking' && !(isArmed && (isStoppable || !busy))}
+                isReady={stage === 'asking' || (isArmed && (isStoppable === true || !busy))}
                 onPress={busy ? () => stopper.current?.abort() : close}
               >
                 {busy && isStoppable ? 'Stop' : outcome === null ? 'Cancel' : 'Close'}
-              </Button>
+              </ActionButton>
               {stage !== 'done' && (
-                <Button type="submit" className={isDanger ? 'button danger' : 'button primary'} isDisabled={!busy && isDisabled === true} isPending={busy || !isArmed}>
+                <ActionButton type="submit" className={isDanger ? 'button danger' : 'button primary'} isReady={isReady}>
                   {verb}
-                </Button>
+                </ActionButton>
               )}
             </div>
           </form>

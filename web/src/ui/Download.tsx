@@ -1,8 +1,8 @@
 import { useState } from 'react'
-import { Button } from 'react-aria-components'
 import * as files from '../api/files'
 import { Refused } from '../api/http'
 import { user } from '../api/login'
+import { ActionButton } from './ActionButton'
 import { notify } from './Notice'
 
 const BLOB_KEPT_MS = 60_000 // long enough for the browser to start saving it
@@ -26,9 +26,9 @@ export function Download({ name }: { name: Uint8Array }) {
   }
   return (
     <div className="buttons">
-      <Button className="button primary" isPending={busy} onPress={() => void download()}>
+      <ActionButton className="button primary" isReady={!busy} onPress={() => void download()}>
         {busy ? 'Downloading…' : 'Download'}
-      </Button>
+      </ActionButton>
     </div>
   )
 }

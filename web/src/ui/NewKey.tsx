@@ -6,6 +6,7 @@ import { bytesOfDraft, EMPTY_DRAFT, tooLong } from '../model/draft'
 import { mayWrite } from '../model/permissions'
 import { parseTtl } from '../model/ttl'
 import { OutcomeView, useAction } from './action'
+import { ActionButton } from './ActionButton'
 import { Check, Field } from './fields'
 import { notify } from './Notice'
 import { Panel } from './parts'
@@ -56,9 +57,9 @@ export function NewKey({ made, cancel }: { made: (key: Uint8Array) => void; canc
           <Button className="button" isDisabled={busy} onPress={cancel}>
             Cancel
           </Button>
-          <Button type="submit" className="button primary" isPending={!isReady}>
+          <ActionButton type="submit" className="button primary" isReady={isReady}>
             Write
-          </Button>
+          </ActionButton>
         </div>
       </form>
       <OutcomeView outcome={outcome} busy={busy} />

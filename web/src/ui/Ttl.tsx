@@ -1,10 +1,10 @@
 // Shows and edits the TTL of the key that is open.
 
 import { type FormEvent, useEffect, useState } from 'react'
-import { Button } from 'react-aria-components'
 import { setTtl } from '../api/values'
 import { parseTtl, TTL_EXAMPLES, ttlText } from '../model/ttl'
 import { OutcomeView, useAction } from './action'
+import { ActionButton } from './ActionButton'
 import { Field } from './fields'
 import { notify } from './Notice'
 
@@ -50,13 +50,13 @@ export function TtlForm({ name, hasTtl, written }: TtlFormProps) {
     <form className="append" onSubmit={submit}>
       <div className="find">
         <TtlField label="New TTL" value={text} onChange={setText} />
-        <Button type="submit" className="button" isPending={!isReady}>
+        <ActionButton type="submit" className="button" isReady={isReady}>
           Set TTL
-        </Button>
+        </ActionButton>
         {/* It is always present, so that a double click on Set TTL cannot land on it. */}
-        <Button className="button" isPending={busy || !hasTtl} onPress={() => change(null)}>
+        <ActionButton className="button" isReady={!busy && hasTtl} onPress={() => change(null)}>
           Remove TTL
-        </Button>
+        </ActionButton>
       </div>
       <OutcomeView outcome={outcome} busy={busy} />
     </form>

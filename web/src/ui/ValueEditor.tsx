@@ -9,6 +9,7 @@ import * as values from '../api/values'
 import { brokenJson, bytesOfDraft, type Draft, draftOf, EMPTY_DRAFT, holds } from '../model/draft'
 import { parseTtl } from '../model/ttl'
 import { OutcomeView, useAction } from './action'
+import { ActionButton } from './ActionButton'
 import { Append } from './Append'
 import { Confirm } from './Confirm'
 import { useDeliberate } from './deliberate'
@@ -78,13 +79,12 @@ export function ValueEditor({ name, stored, isWritable, written }: Props) {
           <>
             <Check label={`Only if the key is still at version ${base.version}`} value={isConditional} onChange={setConditional} />
             <div className="buttons">
-              <Button className="button" isDisabled={!isEdited || busy} onPress={() => ifDropped(() => setEdit(null))}>
+              <ActionButton className="button" isReady={isEdited && !busy} onPress={() => ifDropped(() => setEdit(null))}>
                 Revert
-              </Button>
-              {/* Unlike a disabled button, a pending one keeps the keyboard focus. */}
-              <Button type="submit" className="button primary" isPending={!maySave}>
+              </ActionButton>
+              <ActionButton type="submit" className="button primary" isReady={maySave}>
                 Save
-              </Button>
+              </ActionButton>
             </div>
           </>
         )}
@@ -133,9 +133,9 @@ function Conflict({ stored, save, discard }: ConflictProps) {
         <Button className="button" onPress={discard}>
           Discard your value
         </Button>
-        <Button className="button danger" isDisabled={replace === null} isPending={!isArmed} onPress={() => replace?.()}>
+        <ActionButton className="button danger" isReady={replace !== null && isArmed} onPress={() => replace?.()}>
           {stored.kind === 'absent' ? 'Recreate with your value' : 'Overwrite with your value'}
-        </Button>
+        </ActionButton>
       </div>
     </div>
   )

@@ -2,6 +2,7 @@
 
 import { useEffect, useSyncExternalStore } from 'react'
 import { Button, Dialog, Heading, Modal, ModalOverlay } from 'react-aria-components'
+import { ActionButton } from './ActionButton'
 import { cell } from './cell'
 import { useDeliberate } from './deliberate'
 
@@ -52,9 +53,9 @@ function QuestionDialog({ drop, keep }: Question) {
           <Heading slot="title">You have unsaved changes</Heading>
           <p>If you continue, your changes will be lost.</p>
           <div className="buttons">
-            <Button className="button danger" isPending={!isArmed} onPress={answer(drop)}>
+            <ActionButton className="button danger" isReady={isArmed} onPress={answer(drop)}>
               Discard changes
-            </Button>
+            </ActionButton>
             <Button className="button primary" autoFocus onPress={answer(keep)}>
               Keep editing
             </Button>
