@@ -92,6 +92,7 @@ section wheel wheel
 section chromium env E2E_BROWSER=chromium npx vitest run --config e2e/vitest.config.ts
 # Firefox repeats the everyday jobs.
 section firefox env E2E_BROWSER=firefox npx vitest run --config e2e/vitest.config.ts \
-    actions delete login permissions places records tabs usage
+    actions delete editor login permissions places records tabs usage
+section partition npm run --silent e2e:partition
 
 [ -z "$failed" ] || { echo "web failed:$failed"; exit 1; }

@@ -82,7 +82,7 @@ RELEASE: Final = (
     Suite("newest", ".ci/newest", 18),
     Suite("oldest", ".ci/oldest", 4),
     Suite("windows", ".ci/windows", 3),
-    Suite("web", "make ci-web", 5),
+    Suite("web", "make ci-web", 12),
     Suite("combined", "make combined", 9),
     Suite("procedures", _release_tests(*_PROCEDURES), 17),
     Suite("some-processes", _release_tests("--sample=2", _PROCESSES, without=_PROCEDURES), 12),

@@ -1,9 +1,8 @@
 // The panel of the open key saves and deletes exactly what it shows, and shows what is stored.
 
-import { readFileSync } from 'node:fs'
 import type { Browser } from 'playwright-core'
 import { afterAll, afterEach, beforeAll, describe, expect, it } from 'vitest'
-import { launched, opened, PATIENCE_MS, shot, sound, type Watched } from './browser'
+import { expectDownload, launched, opened, PATIENCE_MS, shot, sound, type Watched } from './browser'
 import { Cluster } from './cluster'
 
 let cluster: Cluster
@@ -364,9 +363,7 @@ describe('a file', () => {
     cluster.command(['expire', 'reports/may.txt', '1h'])
     await show('reports/may.txt')
     expect([await page.getByTestId('size').innerText(), await page.getByTestId('ttl').innerText()]).toEqual(['1.4 MiB', expect.stringMatching(/^(59 min|1 h)/)])
-    const [download] = await Promise.all([page.waitForEvent('download'), button('Download').click()])
-    expect(download.suggestedFilename()).toBe('may.txt')
-    expect(readFileSync(await download.path()).equals(content)).toBe(true)
+    await expectDownload(page, () => button('Download').click(), 'may.txt', content.toString())
     await sound(page)
     await shot(page, 'keys-file')
     await button('Delete…').click()

@@ -218,8 +218,8 @@ describe('when nodes fail', () => {
 
   it('detects a hung node that keeps its connections open', async () => {
     cluster.signal('n1', 'SIGSTOP')
-    const alert = page.getByRole('alert')
-    await alert.getByText(/n1, which serves this page, has been unreachable/).waitFor()
+    const alert = page.getByRole('alert').getByText(/n1, which serves this page, has been unreachable/)
+    await alert.waitFor()
     cluster.signal('n1', 'SIGCONT')
     await alert.waitFor({ state: 'detached' })
     await seen('3 nodes and 2 groups are healthy')
