@@ -45,8 +45,14 @@ beforeAll(async () => {
   cluster.restart('n1')
   process.setgid!(0)
   await seen('3 nodes and 2 groups are healthy')
-  await page.goto(cluster.page('n1'))
+}, 120_000)
 
+afterAll(async () => {
+  await Promise.all([browser?.close(), cluster?.removed()])
+})
+
+it('shows hinted writes during a partition, and finds their siblings after it', { timeout: 180_000 }, async () => {
+  await page.goto(cluster.page('n1'))
   isolate()
   await seen(/group 1 has no leader/)
   for (const key of KEYS) {
@@ -62,10 +68,6 @@ beforeAll(async () => {
   await page.getByRole('navigation').getByRole('link', { name: 'Keys' }).click()
   await button('Find keys with siblings').click()
   await seen(/^2 keys with siblings/)
-}, 240_000)
-
-afterAll(async () => {
-  await Promise.all([browser?.close(), cluster?.removed()])
 })
 
 it('merges siblings, keeps the TTL, and asks before it drops the merged text', async () => {
