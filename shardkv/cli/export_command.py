@@ -126,7 +126,7 @@ def export(
     hold. CSV cells are escaped so that spreadsheets do not run them as formulas.
 
     Like `shardkv list`, an export of a cluster is not a consistent snapshot. For one, take a
-    backup and export it with --from. A key's remaining TTL starts again at the import.
+    backup and export it with --from. Keys keep their deadlines, except in csv and jsonl.
     """
     to = place if place == STANDARD_OUTPUT else PathType().convert(place, None, None)
     source = request.store() if backup is None else _open_backup(backup)

@@ -118,8 +118,8 @@ _lifeline_option = click.option(
 @cli_command("shardkv node --data ./data/n1")
 @click.option("--data", type=PathType(), required=True, help="The node's data directory.")
 @config_option(
-    "Configuration file, which nodes can share. The node's name, and any addresses, seeds or "
-    "shard count that the file omits, come from DIR/node.yaml. [default: DIR/node.yaml]"
+    "Configuration file, which nodes can share. The node's name, and any settings that the file "
+    "omits, come from DIR/node.yaml. [default: DIR/node.yaml]"
 )
 @_lifeline_option
 @with_settings(excluded=INIT_ONLY)
@@ -221,9 +221,9 @@ def auto(
     first one bootstraps the cluster. A node that starts later joins the cluster and receives
     replicas of under-replicated groups. A restarted node resumes from its data directory.
 
-    Settings are read from flags, SHARDKV_* environment variables, the configuration file and the
-    defaults, in that order of precedence. The file is --config or DIR/node.yaml, which is written
-    on first start. The name, addresses, seeds and TLS settings must be given by flags, the
+    Settings are read from flags, SHARDKV_* environment variables, the --config file, DIR/node.yaml
+    and the defaults, in that order of precedence. The node writes DIR/node.yaml when it first
+    starts. The name, addresses, seeds and TLS settings must be given by flags, the
     environment or --config on every start. All of them except the name can change between starts.
 
     By default, the peer port is the client port + 1, and the HTTP port is the client port + 2.
