@@ -43,30 +43,35 @@ nav:
   - Comparison: comparison.md
   - Developer guide:
       - python.md
-      - embedded.md
       - views.md
       - records.md
-      - example-service.md
-      - app-testing.md
-      - data-model.md
       - transactions.md
+      - queues.md
+      - app-testing.md
+      - embedded.md
+      - Grow into a cluster: deployment.html#growing-an-embedded-store-into-a-cluster
+  - Developer reference:
+      - example-service.md
+      - data-model.md
       - ttl.md
       - watches.md
       - locks.md
       - files.md
-      - hinted-handoff.md
+  - Other clients:
+      - cli.md
       - http.md
       - redis.md
-  - Operations:
-      - cli.md
+  - Operator guide:
       - deployment.md
+      - security.md
+      - monitoring.md
+      - disaster-recovery.md
       - operations.md
       - upgrading.md
-      - monitoring.md
-      - security.md
-      - disaster-recovery.md
-      - performance.md
+  - Operator reference:
       - sizing.md
+      - performance.md
+      - hinted-handoff.md
   - Python API reference:
       - api/blocking.md
       - api/asyncio.md

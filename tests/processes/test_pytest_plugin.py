@@ -90,7 +90,7 @@ def test_store(shardkv_store, run):
 
 @pytest.mark.release
 def test_the_documented_tests_pass_despite_production_settings(tmp_path):
-    section = (ROOT / "docs/python.md").read_text().partition("## Testing your application")[2]
+    section = (ROOT / "docs/app-testing.md").read_text().partition("## Ordinary tests")[2]
     (source,) = [
         block
         for block in re.findall(r"```python\n(.*?)```", section, re.DOTALL)

@@ -15,10 +15,11 @@ from simulator.applications.patches import patched
 from simulator.applications.simulation import Simulation
 
 PAGE = (Path(__file__).parents[2] / "docs/app-testing.md").read_text()
+UNDER_FAULTS = PAGE.split("\n## Tests under faults\n")[1]
 
 
 def blocks(language: str) -> list[str]:
-    return re.findall(rf"(?ms)^```{language}\n(.*?)^```$", PAGE)
+    return re.findall(rf"(?ms)^```{language}\n(.*?)^```$", UNDER_FAULTS)
 
 
 def source(*, fixed: bool) -> str:

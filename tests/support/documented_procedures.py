@@ -28,6 +28,7 @@ PAGES = (
     "embedded.md",
     "views.md",
     "records.md",
+    "queues.md",
     "example-service.md",
     "data-model.md",
     "transactions.md",
