@@ -173,7 +173,7 @@ class Reader:
         done = subprocess.run(
             [PROGRAM[0], program],
             cwd=self.directory,
-            env=environment(),
+            env=environment() | self.exported,
             capture_output=True,
             timeout=COMMAND_SECONDS_MAX,
             check=False,
