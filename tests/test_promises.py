@@ -165,7 +165,7 @@ def headings(page: Path) -> set[str]:
 
 
 @pytest.mark.parametrize(
-    "page", [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").rglob("*.md"))],
+    "page", sorted([*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md")]),
     ids=lambda page: page.relative_to(ROOT).as_posix(),
 )  # fmt: skip
 def test_every_doc_link_resolves(page: Path) -> None:

@@ -2,7 +2,7 @@
 
 `interface.txt` lists what a program may rely on (`interface.py` generates it). A missing line means
 that a call, command, route or name was removed or changed its meaning. Restore it, or add it to
-`REMOVED` and its upgrade step to `docs/upgrading.md`.
+`REMOVED` and its upgrade step to `CHANGELOG.md`.
 """
 
 import re
@@ -64,4 +64,4 @@ def test_recorded_public_interface_is_still_provided(today: set[str]) -> None:
 @pytest.mark.parametrize("name", REMOVED)
 def test_a_removed_name_has_an_upgrade_step(name: str) -> None:
     assert any(name in names_in(fact) for fact in RECORDED)
-    assert name in names_in((ROOT / "docs" / "upgrading.md").read_text())
+    assert name in names_in((ROOT / "CHANGELOG.md").read_text())

@@ -71,7 +71,6 @@ def test_every_variable_that_the_project_mentions_is_accepted():
     names = {
         name
         for file in files
-        if file.name != "upgrading.md"  # It lists mistakes that are now refused.
         for name in re.findall(r"\bSHARDKV_\w*[A-Z]\b", file.read_text(errors="replace"))
     }
 
