@@ -98,8 +98,9 @@ class UiSessions:
         return session, self._set_cookie_header(cookie, LOGIN_SECONDS)
 
     def log_out(self, headers: Headers) -> ReplyHeaders:
-        """End a request's session, and return the header that deletes its cookie."""
-        self._sessions.pop(self._read_cookie(headers), None)
+        """End a request's session and streams, and return the header that deletes its cookie."""
+        if self._sessions.pop(self._read_cookie(headers), None) is not None:
+            self._logins.authenticator.reauthenticate()
         return self._set_cookie_header("", 0)
 
     def _read_cookie(self, headers: Headers) -> str:

@@ -386,7 +386,13 @@ def test_ui_login_needs_both_a_cookie_and_a_second_secret(tmp_path: Path) -> Non
         assert (await http.get("/cluster", **both)).problem == "login-required", "it was replaced"
         second = {"cookie": response.headers["set-cookie"].partition("; ")[0]}
         assert (await http.get("/cluster", **second)).status == 200
+        second["shardkv-page"] = response.json()["page"]
+        watch = asyncio.ensure_future(http.ask("GET", "/watch", headers=second, read_seconds=5))
+        await asyncio.sleep(1)
         assert (await http.ask("POST", "/logout", headers=second)).status == 204
+        await http.put("/kv/a", "after the logout", **bearer(OPS))
+        heard = (await watch).body
+        assert b"event: ready" in heard and b"after the logout" not in heard
         assert (await http.get("/cluster", **second)).problem == "login-required"
 
     with_world(tmp_path, scenario, table=TABLE, get_writes=True)
