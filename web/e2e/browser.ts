@@ -96,9 +96,8 @@ export async function sound(page: Page): Promise<void> {
   // The Content Security Policy would block axe as a script element, so evaluate it directly.
   await page.evaluate(AXE)
   const found = await page.evaluate(async () => {
-    const axe = (window as unknown as { axe: { run(context: object): Promise<{ violations: Violation[] }> } }).axe
-    // React Aria's announcer refers to a button for some seconds after the button's dialog has closed.
-    return (await axe.run({ exclude: ['[data-live-announcer]'] })).violations
+    const axe = (window as unknown as { axe: { run(): Promise<{ violations: Violation[] }> } }).axe
+    return (await axe.run()).violations
   })
   const said = found.map(({ id, nodes }) => `${id}: ${nodes.map((node) => `${node.html} ${node.failureSummary}`).join('\n')}`)
   expect(said).toEqual([])

@@ -148,6 +148,21 @@ it('keeps the filter of the events, and finds the elections of the controller', 
   await page.getByRole('heading', { name: 'Nodes' }).waitFor()
 })
 
+it('keeps a key open after a double click', async () => {
+  await visit('#/keys?prefix=tree/')
+  await row('tree/a').dblclick()
+  await page.getByLabel('Value, as text').waitFor()
+  expect(fragment()).toBe('#/keys/tree%2Fa?prefix=tree/')
+})
+
+it('keeps the selected shard and the colors of the map', async () => {
+  await visit('#/shards')
+  await page.getByRole('radio', { name: 'Load' }).click()
+  await row('Shard 3,').click()
+  await page.reload()
+  await page.getByRole('group', { name: 'Shard 3' }).getByText('reads/s').waitFor()
+})
+
 it('opens a view at its top on a phone, and keeps first columns and the focus in sight', async () => {
   await visit('#/', PHONE)
   const table = page.getByRole('region', { name: 'Table of nodes' })

@@ -2,6 +2,7 @@ import { useMemo } from 'react'
 import { ToggleButton, ToggleButtonGroup } from 'react-aria-components'
 import { hot, usage } from '../api/usage'
 import { bytesOf } from '../model/bytes'
+import { timeOfDay } from '../model/format'
 import { type Heat, loadHeat, sizeHeat } from '../model/heat'
 import { readablePrefixes } from '../model/permissions'
 import { type Load, type Report, ReportError, TRAFFIC_MS, useReport } from './report'
@@ -11,6 +12,10 @@ const COLORINGS = { group: 'Group', load: 'Load', size: 'Size' } as const
 export type Coloring = keyof typeof COLORINGS
 
 const ALL = new Uint8Array()
+
+export function coloringOf(name: string | null): Coloring {
+  return name !== null && Object.hasOwn(COLORINGS, name) ? (name as Coloring) : 'group'
+}
 
 /** Loads the colors of the shard map. Load is polled. Sizes need a scan, so they are measured once per selection. */
 export function useHeat(coloring: Coloring, shards: number): Report<Heat> {
@@ -44,7 +49,15 @@ export function ColoringToggles({ value, onChange }: { value: Coloring; onChange
 }
 
 export function HeatLegend({ heat }: { heat: Report<Heat> }) {
-  if (heat.value === null) return <Pending error={heat.error} />
+  if (heat.value === null || heat.at === null) {
+    return heat.error !== null ? (
+      <ReportError report={heat} />
+    ) : (
+      <p className="soft small" role="status">
+        Measuring…
+      </p>
+    )
+  }
   return (
     <>
       <ReportError report={heat} />
@@ -56,16 +69,9 @@ export function HeatLegend({ heat }: { heat: Report<Heat> }) {
           </li>
         ))}
       </ul>
-      {heat.value.note !== '' && <p className="soft small">{heat.value.note}</p>}
+      <p className="soft small">
+        Measured at {timeOfDay(heat.at.toISOString())}. {heat.value.note}
+      </p>
     </>
-  )
-}
-
-/** Stands in for a report that is still loading or has failed. */
-export function Pending({ error }: { error: string | null }) {
-  return (
-    <p className={error === null ? 'soft small' : 'wrong small'} role="status">
-      {error ?? 'Measuring…'}
-    </p>
   )
 }

@@ -19,11 +19,12 @@ export function KeyList({ page, heard, enter }: Props) {
       className="key-list"
       aria-label="Matching keys"
       selectionMode="single"
+      disallowEmptySelection // or a double click would open a key and close it again
       selectedKeys={rows.filter((row) => !row.isPrefix && shown.kind === 'key' && row.id === escaped(shown.key)).map((row) => row.id)}
       onSelectionChange={(chosen) => {
         const row = chosen === 'all' ? undefined : rows.find((each) => chosen.has(each.id))
         if (row?.isPrefix) enter(row.id)
-        else open(row === undefined ? { kind: 'nothing' } : { kind: 'key', key: row.key })
+        else if (row !== undefined) open({ kind: 'key', key: row.key })
       }}
       items={rows}
       dependencies={[shards, heard]}

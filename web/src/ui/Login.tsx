@@ -4,6 +4,7 @@ import { LOGGED_IN, Refused } from '../api/http'
 import * as api from '../api/login'
 import { absentOwner, ANONYMOUS, type Reason } from '../model/session'
 import { useAction } from './action'
+import { ActionButton } from './ActionButton'
 import { cell } from './cell'
 import { Field } from './fields'
 import { Mark, Panel } from './parts'
@@ -126,9 +127,9 @@ export function LogoutBanner() {
         <p>
           <strong>The node did not confirm the logout.</strong> This browser can no longer use your permissions, but its cookie can still read the
           cluster’s status.{' '}
-          <Button className="button" isPending={busy} onPress={() => run(retry)}>
+          <ActionButton className="button" isReady={!busy} onPress={() => run(retry)}>
             Log out again
-          </Button>
+          </ActionButton>
         </p>
         {outcome !== null && <p>{outcome.words}</p>}
       </div>

@@ -1,8 +1,8 @@
 // Pages through keys or records, and keeps the page that is shown current.
 
 import { Fragment, type ReactNode, useCallback, useEffect, useMemo, useRef, useState } from 'react'
-import { Button } from 'react-aria-components'
 import { Cursors, type Paged, type Position, positionOf, withPosition } from '../model/paging'
+import { ActionButton } from './ActionButton'
 import { ReportError, useReport } from './report'
 import { show, useAddress, usePlace } from './views'
 
@@ -52,15 +52,15 @@ export function Pages<P extends Paged>({ read, changes, noun, sizeOf, children }
         {value !== null && <Fragment key={number}>{children(value.page)}</Fragment>}
       </div>
       <div className="pager">
-        <Button className="button" isDisabled={number === 1} onPress={() => turn(cursors.at(number - 1))}>
+        <ActionButton className="button" isReady={number > 1} onPress={() => turn(cursors.at(number - 1))}>
           Previous
-        </Button>
+        </ActionButton>
         <span className="soft small" role="status">
           {isLoading ? 'Loading…' : value !== null && status}
         </span>
-        <Button className="button" isPending={isLoading} isDisabled={!isLoading && next === null} onPress={() => turn({ number: number + 1, token: next })}>
+        <ActionButton className="button" isReady={next !== null} onPress={() => turn({ number: number + 1, token: next })}>
           Next
-        </Button>
+        </ActionButton>
       </div>
     </>
   )

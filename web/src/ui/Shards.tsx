@@ -1,27 +1,40 @@
-import { useState } from 'react'
 import { Button } from 'react-aria-components'
 import { isPossible } from '../model/actions'
 import type { ShardDocument } from '../model/documents'
 import { count, ranges } from '../model/format'
 import { isServed, type Move } from '../model/moves'
+import { parametersOf, placeOf } from '../model/places'
 import { shardsByGroup } from '../model/view'
 import { useActing } from './acting'
-import { type Coloring, ColoringToggles, HeatLegend, useHeat } from './Heat'
+import { type Coloring, coloringOf, ColoringToggles, HeatLegend, useHeat } from './Heat'
 import { MoveList, PastMoves } from './MoveList'
 import { GroupName, Panel, Scroller } from './parts'
 import { Legend, nameOf, ShardMap } from './ShardMap'
 import { useKnown } from './store'
+import { showInstead, useAddress } from './views'
 
 const MOVES_MAX = 8
 
 /** Descriptions of the phases whose names do not say whether the group serves the shard. */
 const PHASES: Record<string, string> = { moving: 'serving until the migration finishes', leaving: 'frozen', arriving: 'receiving' }
 
+type Settings = { selected: number | null; coloring: Coloring }
+
+function settingsOf(parameters: URLSearchParams): Settings {
+  const shard = parameters.get('shard') ?? ''
+  return { selected: /^\d+$/.test(shard) ? Number(shard) : null, coloring: coloringOf(parameters.get('color')) }
+}
+
+/** Reads the address itself, because the map's tiles keep the handlers of an earlier render. */
+function change(part: Partial<Settings>): void {
+  const { selected, coloring } = { ...settingsOf(placeOf(location.hash).parameters), ...part }
+  showInstead(parametersOf({ shard: String(selected ?? ''), color: coloring === 'group' ? '' : coloring }))
+}
+
 export function Shards() {
   const now = useKnown((state) => state.cluster)!
   const moves = useKnown((state) => state.moves)
-  const [selected, select] = useState<number | null>(null)
-  const [coloring, setColoring] = useState<Coloring>('group')
+  const { selected, coloring } = useAddress(settingsOf)
   const heat = useHeat(coloring, now.config.shards)
   const mayMove = useActing() !== null && isPossible('move', now)
   const shard = selected === null ? undefined : now.shards[selected]
@@ -29,8 +42,8 @@ export function Shards() {
     <>
       <h1 className="unseen">Shards</h1>
       <div className="shards-view">
-        <Panel title={`${now.config.shards} shards, configuration ${now.config.number}`} id="map" aside={<ColoringToggles value={coloring} onChange={setColoring} />}>
-          <ShardMap label={`Shards by ${coloring}: select one for details`} selected={selected} onSelect={select} heat={heat.value} />
+        <Panel title={`${now.config.shards} shards, configuration ${now.config.number}`} id="map" aside={<ColoringToggles value={coloring} onChange={(next) => change({ coloring: next })} />}>
+          <ShardMap label={`Shards by ${coloring}: select one for details`} selected={selected} onSelect={(next) => change({ selected: next })} heat={heat.value} />
           {coloring === 'group' ? <Legend /> : <HeatLegend heat={heat} />}
           {shard === undefined ? (
             <p className="soft small">Select a shard to see its location{mayMove && ' or move it'}.</p>
