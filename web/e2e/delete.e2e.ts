@@ -46,7 +46,7 @@ it('deletes every key only after a typed confirmation', async () => {
   await list('')
   await button('Delete all matching…').click()
   const confirm = button(/^Delete [\d,]+ keys?$/)
-  expect(await confirm.evaluate((element) => element.hasAttribute('disabled'))).toBe(true)
+  expect(await confirm.isDisabled()).toBe(true)
   await dialog().getByLabel('Type "delete all keys" to confirm').fill('delete all keys')
   await confirm.click()
   await dialog().getByText(/^Deleted [\d,]+ keys?\./).waitFor()
@@ -120,6 +120,23 @@ it('is not stopped by a double click, and reports what remains after Stop', asyn
   expect([deleted, remaining]).toEqual([5000 - count, count])
   expect(count).toBeGreaterThan(0)
   await shot(page, 'delete-stopped')
+})
+
+it('can be closed after Stop while the node hangs, and reports later', async () => {
+  await put('hung/1')
+  await list('hung/')
+  await button('Delete all matching…').click()
+  await button('Delete 1 key').click({ trial: true })
+  cluster.signal('n1', 'SIGSTOP')
+  try {
+    await button('Delete 1 key').click()
+    await button('Stop').click()
+    await button('Close').click()
+    await dialog().waitFor({ state: 'detached' })
+  } finally {
+    cluster.signal('n1', 'SIGCONT')
+  }
+  await page.getByRole('status', { name: 'Actions' }).getByText('Stopped after deleting').waitFor()
 })
 
 it('does not claim that nothing was deleted if the delete fails', async () => {

@@ -154,6 +154,30 @@ describe('an action submits what the screen shows, once', () => {
     await page.getByText('Saved: version').waitFor({ state: 'detached' })
   })
 
+  it('does not deny a write whose response was lost when its retry is refused', async () => {
+    await edit('lost', 'one')
+    await page.route('**/kv/*', async (route) => {
+      if (route.request().method() !== 'PUT') return route.continue()
+      await put('lost', route.request().postData()!)
+      await route.abort()
+    })
+    await page.getByLabel('Append').fill('!')
+    await button('Append').click()
+    await seen(/^Outcome unknown/)
+    await page.unroute('**/kv/*')
+    await button('Retry request').click()
+    await seen(/^The earlier attempt may have been applied/)
+    expect(await stored('lost')).toBe('one!')
+  })
+
+  it('keeps showing a saved value that it cannot read back', async () => {
+    await edit('unread', 'one')
+    await page.route('**/kv/*', (route) => (route.request().method() === 'GET' ? route.abort() : route.continue()))
+    await editor().fill('two')
+    await save()
+    expect(await editor().inputValue()).toBe('two')
+  })
+
   it('writes a field with a unique index, and asks before it breaks a record', async () => {
     cluster.python(`
 import shardkv
@@ -227,6 +251,7 @@ describe('bytes that the user did not edit', () => {
     const value = Uint8Array.from({ length: 1024 * 1024 }, (_, at) => at % 251)
     await edit('large', value, 3600)
     await seen('00 01 02 03')
+    await button('Edit as base64').click()
     await editor().press('Control+Home')
     await page.keyboard.press('Delete')
     await page.keyboard.type('B')
@@ -274,6 +299,24 @@ describe('unsaved text', () => {
     await expect.poll(() => stored('typed'), PATIENT).toBe('meanwhile')
   })
 
+  it('survives in Append when the key is deleted', async () => {
+    await edit('vanishing', 'one')
+    await page.getByLabel('Append').fill('more')
+    await remove('vanishing')
+    await seen('The key no longer holds a value')
+    expect([await page.getByLabel('Append').inputValue(), await button('Append').isDisabled()]).toEqual(['more', true])
+  })
+
+  it('cannot be typed into a new key that is being written', async () => {
+    await begin('held', 'one')
+    const release = await holdWrite()
+    await page.getByLabel('Key', { exact: true }).press('Enter')
+    await seen('Working…')
+    expect([await editor().isDisabled(), await page.evaluate(() => document.activeElement?.textContent)]).toEqual([true, 'Write'])
+    release()
+    await seen('Saved held')
+  })
+
   it('survives the expiry of its key, which is recreated only with a TTL that the user chose', async () => {
     await edit('session', 'one', 3600)
     await editor().fill('rescued')
@@ -283,7 +326,13 @@ describe('unsaved text', () => {
     expect([await button('Save').count(), await button('Recreate with your value').isDisabled()]).toEqual([0, true])
     await sound(page)
     await shot(page, 'keys-expired')
+    await page.route('**/kv/*', (route) => (route.request().method() === 'PUT' ? route.abort() : route.continue()))
+    await page.getByLabel('TTL', { exact: true }).fill('3s')
+    await button('Recreate with your value').click()
+    await button('Retry request').waitFor()
+    await page.unroute('**/kv/*')
     await page.getByLabel('TTL', { exact: true }).fill('30m')
+    await button('Retry request').waitFor({ state: 'detached' })
     await button('Recreate with your value').click()
     await seen(/^Saved: version/)
     expect([await stored('session'), await page.getByText('The key does not exist').count()]).toEqual(['rescued', 0])

@@ -79,6 +79,8 @@ it('merges siblings, keeps the TTL, and asks before it drops the merged text', a
   await merged.fill('tea, milk')
   await button('cart/8').click()
   await button('Keep editing').click()
+  cluster.command(['put', 'cart/7', 'milk, eggs', '--ttl', '1h'])
+  await seen('have changed since you began this merge')
   await shot(page, 'siblings')
   await sound(page)
 

@@ -60,6 +60,9 @@ export async function ask(path: string, init: RequestInit = {}, timeoutMs: numbe
   return answer
 }
 
+/** Parts of the node's messages that the page says itself, or that advise a program. */
+const REDUNDANT = /^nothing was done: |; resume the listing after the last key received$/
+
 async function refusal(answer: Response): Promise<Refused> {
   // After a 504 (see docs/http.md) or an internal error, the request may still have been applied.
   const sure = answer.status === 504 || answer.status === 500 ? 'unknown' : 'not-done'
@@ -67,7 +70,7 @@ async function refusal(answer: Response): Promise<Refused> {
     const problem = (await answer.json()) as ProblemDocument
     const name = problem.type.replace('/problems/', '')
     // The node's own text explains how to log in on the command line.
-    return new Refused(answer.status, name, name === 'login-required' ? 'the node required a login.' : problem.detail, sure)
+    return new Refused(answer.status, name, name === 'login-required' ? 'the node required a login.' : problem.detail.replace(REDUNDANT, ''), sure)
   } catch {
     return new Refused(answer.status, 'refused', `The node returned HTTP ${answer.status}.`, sure)
   }

@@ -33,7 +33,8 @@ export function Confirm({ title, verb, input = verb, isDanger, isDisabled, isSto
   const [progress, setProgress] = useState<string | null>(null)
   const stopper = useRef<AbortController | null>(null)
   useEffect(() => () => stopper.current?.abort(), [])
-  const stage = busy ? 'running' : outcome?.tone === 'good' ? 'done' : 'asking'
+  const [isStopped, setStopped] = useState(false) // the dialog can be closed, and the result then becomes a notice
+  const stage = busy ? (isStopped ? 'stopping' : 'running') : outcome?.tone === 'good' ? 'done' : 'asking'
   const isArmed = useDeliberate(`${stage} ${input}`)
   const isCovered = useSession().reason !== null // by the login form
   const isReady = stage === 'asking' && !isDisabled && isArmed
@@ -44,6 +45,8 @@ export function Confirm({ title, verb, input = verb, isDanger, isDisabled, isSto
     if (!isReady) return
     stopper.current = new AbortController()
     const stop = stopper.current.signal
+    stop.addEventListener('abort', () => setStopped(true))
+    setStopped(false)
     setProgress(null)
     run(async () => {
       const words = await send({ stop, report: setProgress })
@@ -55,7 +58,7 @@ export function Confirm({ title, verb, input = verb, isDanger, isDisabled, isSto
   }
 
   return (
-    <ModalOverlay className="overlay" isOpen={!isCovered} onOpenChange={close} isKeyboardDismissDisabled={busy}>
+    <ModalOverlay className="overlay" isOpen={!isCovered} onOpenChange={close} isKeyboardDismissDisabled={stage === 'running'}>
       <Modal className="modal">
         <Dialog className="dialog" role={role}>
           <form onSubmit={submit}>
@@ -67,9 +70,9 @@ export function Confirm({ title, verb, input = verb, isDanger, isDisabled, isSto
               <ActionButton
                 className="button"
                 isReady={stage === 'asking' || (isArmed && (isStoppable === true || !busy))}
-                onPress={busy ? () => stopper.current?.abort() : close}
+                onPress={stage === 'running' ? () => stopper.current?.abort() : close}
               >
-                {busy && isStoppable ? 'Stop' : outcome === null ? 'Cancel' : 'Close'}
+                {stage === 'running' && isStoppable ? 'Stop' : outcome === null && stage !== 'stopping' ? 'Cancel' : 'Close'}
               </ActionButton>
               {stage !== 'done' && (
                 <ActionButton type="submit" className={isDanger ? 'button danger' : 'button primary'} isReady={isReady}>

@@ -32,6 +32,7 @@ export function NewKey({ made, cancel }: { made: (key: Uint8Array) => void; canc
   const submit = (event: FormEvent) => {
     event.preventDefault()
     if (!isReady) return
+    event.currentTarget.querySelector<HTMLElement>('[type=submit]')?.focus() // a field loses the focus when it is disabled
     run(async () => {
       const version = await put(key, value, form.isNew ? 'absent' : 'none', ttl === undefined ? 'keep' : ttl)
       notify({ tone: 'good', words: `Saved ${escaped(key)}: version ${version}.` })
@@ -39,20 +40,22 @@ export function NewKey({ made, cancel }: { made: (key: Uint8Array) => void; canc
       return null
     })
   }
-  // The form closes on success, so it takes no input that would be lost with it.
-  const change = (part: Partial<typeof form>) => !busy && setForm({ ...form, ...part })
+  const change = (part: Partial<typeof form>) => setForm({ ...form, ...part })
   return (
     <Panel title="New key" id="key" className="key-panel">
       <form onSubmit={submit}>
-        <Field label="Key" value={form.name} onChange={(name) => change({ name })} wrong={wrongKey} hint="Use \xNN for a binary byte and \\ for a backslash." mono />
-        <ValueField draft={form.draft} change={(draft) => change({ draft })} wrong={typeof value === 'string' ? value : null} />
-        <TtlField
-          label="TTL"
-          value={form.ttl}
-          onChange={(text) => change({ ttl: text })}
-          hint={form.isNew ? 'Optional. Without a TTL the key never expires.' : 'Optional. If you leave it empty, an existing key keeps its TTL.'}
-        />
-        <Check label="Only if the key does not exist" value={form.isNew} onChange={(isNew) => change({ isNew })} />
+        {/* The form closes on success, so it takes no input that would be lost with it. */}
+        <fieldset disabled={busy}>
+          <Field label="Key" value={form.name} onChange={(name) => change({ name })} wrong={wrongKey} hint="Use \xNN for a binary byte and \\ for a backslash." mono />
+          <ValueField draft={form.draft} change={(draft) => change({ draft })} wrong={typeof value === 'string' ? value : null} />
+          <TtlField
+            label="TTL"
+            value={form.ttl}
+            onChange={(text) => change({ ttl: text })}
+            hint={form.isNew ? 'Optional. Without a TTL the key never expires.' : 'Optional. If you leave it empty, an existing key keeps its TTL.'}
+          />
+          <Check label="Only if the key does not exist" value={form.isNew} onChange={(isNew) => change({ isNew })} />
+        </fieldset>
         <div className="buttons">
           <Button className="button" isDisabled={busy} onPress={cancel}>
             Cancel

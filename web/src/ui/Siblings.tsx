@@ -7,9 +7,10 @@ import { escaped } from '../model/bytes'
 import { bytesOfDraft, type Draft, draftOf } from '../model/draft'
 import { plural, timeOfDay } from '../model/format'
 import { keptPrefixes } from '../model/view'
+import { thenRead } from './action'
 import { cell } from './cell'
 import { Confirm } from './Confirm'
-import { Panel } from './parts'
+import { Mark, Panel } from './parts'
 import { ReportError, useReport } from './report'
 import { useKnown } from './store'
 import { ifDropped, useUnsaved } from './unsaved'
@@ -57,7 +58,10 @@ export function KeysWithSiblings({ prefix, onFind }: { prefix: Uint8Array; onFin
 type Props = { name: Uint8Array; isWritable: boolean; written: () => Promise<void> }
 
 /** What the screen showed when the user asked for a merge. `value` is null if the siblings are only discarded. */
-type Merge = { value: Uint8Array | null; seen: string; count: number }
+type Merge = { value: Uint8Array | null; seen: string; count: number; isOutdated: boolean }
+
+/** The merged value, and the state of the key and its siblings when the user began it. */
+type Chosen = { draft: Draft; isTyped: boolean; seen: string }
 
 /** Shows a key's siblings, if any, and a form to merge them into one value. */
 export function Siblings({ name, isWritable, written }: Props) {
@@ -66,7 +70,7 @@ export function Siblings({ name, isWritable, written }: Props) {
   const load = useCallback(() => api.read(name), [name])
   const report = useReport(isHinted ? load : null, POLL_MS)
   const found = report.value
-  const [chosen, setChosen] = useState<{ draft: Draft; isTyped: boolean } | null>(null)
+  const [chosen, setChosen] = useState<Chosen | null>(null)
   const [asked, setAsked] = useState<Merge | null>(null)
   const isTyped = chosen?.isTyped === true
   useUnsaved(isTyped)
@@ -75,13 +79,15 @@ export function Siblings({ name, isWritable, written }: Props) {
   if (found === null || (found.siblings.length === 0 && !isTyped && asked === null)) return null
 
   const count = found.siblings.length
+  const isOutdated = chosen !== null && chosen.seen !== found.seen
+  const ask = (merged: Uint8Array | null) => setAsked({ value: merged, seen: found.seen, count, isOutdated })
   const use = (sibling: Uint8Array) => {
-    const choose = () => setChosen({ draft: draftOf(sibling), isTyped: false })
+    const choose = () => setChosen({ draft: draftOf(sibling), isTyped: false, seen: found.seen })
     if (isTyped) ifDropped(choose)
     else choose()
   }
   const merge = async (wanted: Merge) => {
-    await api.merge(name, wanted.value, wanted.seen).finally(() => Promise.all([report.refresh(), written()]))
+    await thenRead(api.merge(name, wanted.value, wanted.seen), () => Promise.all([report.refresh(), written()]))
     setChosen(null)
     merges.set(merges.get() + 1)
     return `${wanted.value === null ? 'Discarded' : 'Merged'} ${plural(wanted.count, 'sibling')} of ${escaped(name)}.`
@@ -110,17 +116,19 @@ export function Siblings({ name, isWritable, written }: Props) {
         ))}
       {isWritable && (
         <>
-          <ValueField draft={draft} change={(next) => setChosen({ draft: next, isTyped: true })} wrong={typeof value === 'string' ? value : null} whose="Merged" />
+          <ValueField
+            draft={draft}
+            change={(next) => setChosen({ draft: next, isTyped: true, seen: chosen?.seen ?? found.seen })}
+            wrong={typeof value === 'string' ? value : null}
+            whose="Merged"
+          />
+          {isOutdated && asked === null && <Outdated />}
           <div className="buttons">
-            <Button className="button danger quiet" isDisabled={count === 0} onPress={() => setAsked({ value: null, seen: found.seen, count })}>
+            <Button className="button danger quiet" isDisabled={count === 0} onPress={() => ask(null)}>
               Discard siblings…
             </Button>
             <span className="spring" />
-            <Button
-              className="button primary"
-              isDisabled={count === 0 || typeof value === 'string'}
-              onPress={() => typeof value !== 'string' && setAsked({ value, seen: found.seen, count })}
-            >
+            <Button className="button primary" isDisabled={count === 0 || typeof value === 'string'} onPress={() => typeof value !== 'string' && ask(value)}>
               Merge…
             </Button>
           </div>
@@ -139,8 +147,17 @@ export function Siblings({ name, isWritable, written }: Props) {
             {asked.value === null ? 'The key keeps its value' : 'The merged value replaces the value of the key'}, and the siblings are deleted. They
             are acknowledged writes that exist nowhere else. {asked.value === null && isTyped && 'Your merged value is discarded too.'}
           </p>
+          {asked.isOutdated && asked.value !== null && <Outdated />}
         </Confirm>
       )}
     </Panel>
+  )
+}
+
+function Outdated() {
+  return (
+    <p className="warning" role="status">
+      <Mark tone="warn" /> The key or its siblings have changed since you began this merge. Check that the merged value includes the change.
+    </p>
   )
 }

@@ -3,7 +3,7 @@
 import { type FormEvent, useEffect, useState } from 'react'
 import { setTtl } from '../api/values'
 import { parseTtl, TTL_EXAMPLES, ttlText } from '../model/ttl'
-import { OutcomeView, useAction } from './action'
+import { OutcomeView, thenRead, useAction } from './action'
 import { ActionButton } from './ActionButton'
 import { Field } from './fields'
 import { notify } from './Notice'
@@ -36,7 +36,7 @@ export function TtlForm({ name, hasTtl, written }: TtlFormProps) {
   const typed = parseTtl(text)
   const change = (seconds: number | null) =>
     run(async () => {
-      await setTtl(name, seconds).finally(written)
+      await thenRead(setTtl(name, seconds), written)
       setText((now) => (now === text ? '' : now))
       notify({ tone: 'good', words: seconds === null ? 'TTL removed.' : 'TTL set.' })
       return null

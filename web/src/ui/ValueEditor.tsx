@@ -8,7 +8,7 @@ import { Button } from 'react-aria-components'
 import * as values from '../api/values'
 import { brokenJson, bytesOfDraft, type Draft, draftOf, EMPTY_DRAFT, holds } from '../model/draft'
 import { parseTtl } from '../model/ttl'
-import { OutcomeView, useAction } from './action'
+import { OutcomeView, thenRead, useAction } from './action'
 import { ActionButton } from './ActionButton'
 import { Append } from './Append'
 import { Confirm } from './Confirm'
@@ -29,25 +29,29 @@ export function ValueEditor({ name, stored, isWritable, written }: Props) {
   const current = stored.kind === 'value' ? stored : null
   const [edit, setEdit] = useState<Edit | null>(null)
   const [isConditional, setConditional] = useState(true)
+  const [ttlTyped, setTtlTyped] = useState('') // for a key that has to be recreated
   const [saved, setSaved] = useState<string | null>(null) // the version that the last save made
   const [unconfirmed, setUnconfirmed] = useState<{ complaint: string; send: () => Promise<string> } | null>(null)
 
   const storedDraft = useMemo(() => (current === null ? EMPTY_DRAFT : draftOf(current.value)), [current?.value])
   const draft = edit?.draft ?? storedDraft
   const value = useMemo(() => bytesOfDraft(draft), [draft])
-  const { busy, outcome, run } = useAction(useMemo(() => ({}), [draft.form, draft.content, isConditional]))
+  const { busy, outcome, run } = useAction(useMemo(() => ({}), [draft.form, draft.content, isConditional, ttlTyped]))
 
   const base = edit?.base ?? current
   const isEdited = edit !== null && !holds(value, edit.base.value) && !(current !== null && holds(value, current.value))
-  const isOutdated = edit !== null && !busy && edit.base.version !== current?.version
+  // The read after a save can fail, which leaves `current` older than the saved value.
+  const isBehind = current !== null && saved !== null && BigInt(current.version) < BigInt(saved)
+  const isOutdated = edit !== null && !busy && !isBehind && edit.base.version !== current?.version
   if (isOutdated && !isEdited) setEdit(null)
   useUnsaved(isEdited)
-  if (base === null) return null
+  const append = isWritable && <Append key="append" name={name} to={current} isBlocked={busy || isEdited} written={written} />
+  if (base === null) return append // its React key preserves its text
 
   const save = (only: values.Condition, ttl: number | 'keep' | null) => {
     if (typeof value === 'string') return
     const send = async () => {
-      const version = await values.put(name, value, only, ttl).finally(written)
+      const version = await thenRead(values.put(name, value, only, ttl), written)
       setEdit((now) => now && { draft: now.draft, base: { kind: 'value', value, version } })
       setSaved(version)
       return `Saved: version ${version}.`
@@ -73,7 +77,15 @@ export function ValueEditor({ name, stored, isWritable, written }: Props) {
             whose={isOutdated ? 'Your value (unsaved)' : undefined}
             isReadOnly={!isWritable}
           />
-          {isOutdated && <Conflict stored={stored} save={typeof value === 'string' || !isWritable ? null : save} discard={() => ifDropped(() => setEdit(null))} />}
+          {isOutdated && (
+            <Conflict
+              stored={stored}
+              ttlTyped={ttlTyped}
+              setTtlTyped={setTtlTyped}
+              save={typeof value === 'string' || !isWritable ? null : save}
+              discard={() => ifDropped(() => setEdit(null))}
+            />
+          )}
         </div>
         {isWritable && current !== null && (
           <>
@@ -89,8 +101,8 @@ export function ValueEditor({ name, stored, isWritable, written }: Props) {
           </>
         )}
       </form>
-      <OutcomeView outcome={outcome?.tone === 'good' && saved !== current?.version ? null : outcome} busy={busy} />
-      {isWritable && <Append name={name} to={busy || isEdited ? null : current} written={written} />}
+      <OutcomeView outcome={outcome?.tone === 'good' && saved !== current?.version && !isBehind ? null : outcome} busy={busy} />
+      {append}
       {draft.form === 'base64' && current !== null && <HexDump value={current.value} />}
       {unconfirmed !== null && (
         <Confirm title="The value is no longer valid JSON" verb="Save anyway" isDanger send={unconfirmed.send} close={() => setUnconfirmed(null)}>
@@ -102,11 +114,16 @@ export function ValueEditor({ name, stored, isWritable, written }: Props) {
   )
 }
 
-type ConflictProps = { stored: values.Stored; save: ((only: values.Condition, ttl: number | 'keep' | null) => void) | null; discard: () => void }
+type ConflictProps = {
+  stored: values.Stored
+  ttlTyped: string
+  setTtlTyped: (text: string) => void
+  save: ((only: values.Condition, ttl: number | 'keep' | null) => void) | null
+  discard: () => void
+}
 
 /** Shows what has become of a key during an edit, and offers to replace exactly that. */
-function Conflict({ stored, save, discard }: ConflictProps) {
-  const [ttlTyped, setTtlTyped] = useState('')
+function Conflict({ stored, ttlTyped, setTtlTyped, save, discard }: ConflictProps) {
   const isArmed = useDeliberate(stored.kind === 'value' ? stored.version : stored.kind)
   const ttl = parseTtl(ttlTyped)
   const needsTtl = stored.ttl !== null && ttlTyped.trim() === ''

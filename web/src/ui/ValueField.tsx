@@ -1,8 +1,10 @@
-import { type ClipboardEvent, useMemo } from 'react'
-import { ToggleButton, ToggleButtonGroup } from 'react-aria-components'
+import { type ClipboardEvent, useMemo, useState } from 'react'
+import { Button, ToggleButton, ToggleButtonGroup } from 'react-aria-components'
 import { bytesOf } from '../model/bytes'
 import { converted, CR, type Draft, draftOf } from '../model/draft'
-import { Area } from './fields'
+import { Area, type AreaProps } from './fields'
+
+const FOLDED_CHARACTERS = 100_000 // a browser needs seconds to lay out a megabyte in a textarea
 
 type ValueProps = { draft: Draft; change: (draft: Draft) => void; wrong: string | null; whose?: string | undefined; isReadOnly?: boolean }
 
@@ -54,13 +56,12 @@ export function ValueField({ draft, change, wrong, whose, isReadOnly = false }: 
           </ToggleButtonGroup>
         )}
       </div>
-      <Area
-        label={`Value, as ${encoding}`}
-        value={draft.content}
+      <DraftArea
+        label="Value"
+        draft={draft}
         onChange={isReadOnly ? undefined : (content) => change({ ...draft, content })}
         onPaste={paste}
         wrong={wrong}
-        hint={hintFor(draft)}
       />
     </div>
   )
@@ -69,7 +70,27 @@ export function ValueField({ draft, change, wrong, whose, isReadOnly = false }: 
 /** Shows a value that cannot be edited. */
 export function ValueView({ label, value }: { label: string; value: Uint8Array }) {
   const draft = useMemo(() => draftOf(value), [value])
-  return <Area label={`${label}, as ${encodingOf(draft)}`} value={draft.content} hint={hintFor(draft)} />
+  return <DraftArea label={label} draft={draft} />
+}
+
+/** Shows long base64, which nobody can read, only on request. */
+function DraftArea({ label, draft, onChange, ...props }: Omit<AreaProps, 'value'> & { draft: Draft }) {
+  const [isUnfolded, setUnfolded] = useState(false)
+  if (draft.form === 'base64' && draft.content.length > FOLDED_CHARACTERS && !isUnfolded) {
+    return (
+      <p className="soft">
+        The value is large.{' '}
+        <Button className="button" onPress={() => setUnfolded(true)}>
+          {onChange === undefined ? 'Show' : 'Edit'} as base64
+        </Button>
+      </p>
+    )
+  }
+  const type = (content: string) => {
+    setUnfolded(true)
+    onChange?.(content)
+  }
+  return <Area {...props} label={`${label}, as ${encodingOf(draft)}`} value={draft.content} onChange={onChange && type} hint={hintFor(draft)} />
 }
 
 function encodingOf(draft: Draft): 'text' | 'base64' {

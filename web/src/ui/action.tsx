@@ -18,6 +18,7 @@ export type Action = { busy: boolean; outcome: Outcome | null; run: (send: Send)
  *
  * `input` stands for everything on the screen that the request is made from. Once it changes, the outcome describes
  * something else, so it is withdrawn together with its Retry button. Only the warning about an unknown outcome stays.
+ * A refusal of the same input does not lift that warning, because the earlier attempt may be its cause.
  * If the component is gone by the time of the response, the outcome becomes a notice.
  */
 export function useAction(input: unknown): Action {
@@ -31,7 +32,7 @@ export function useAction(input: unknown): Action {
   }, [])
 
   const report = (outcome: Outcome) => (isMounted.current ? setLast({ input, outcome }) : notify(outcome))
-  const run = async (send: Send) => {
+  const run = async (send: Send, isInDoubt: boolean) => {
     if (inFlight.current) return
     inFlight.current = true
     setBusy(true)
@@ -41,7 +42,8 @@ export function useAction(input: unknown): Action {
       if (words !== null) report({ tone: 'good', words })
     } catch (error) {
       if (!(error instanceof Refused)) throw error
-      report({ ...failure(error), ...(error.isTransient && { retry: () => void run(send) }) })
+      const failed = failure(error, isInDoubt)
+      report({ ...failed, ...(error.isTransient && { retry: () => void run(send, failed.tone === 'warn') }) })
     } finally {
       inFlight.current = false
       setBusy(false)
@@ -52,11 +54,20 @@ export function useAction(input: unknown): Action {
   if (last !== null && !Object.is(last.input, input)) {
     outcome = last.outcome.tone === 'warn' ? { tone: 'warn', words: last.outcome.words } : null
   }
-  return { busy, outcome, run: (send) => void run(send) }
+  const isInDoubt = last?.outcome.tone === 'warn' && Object.is(last.input, input)
+  return { busy, outcome, run: (send) => void run(send, isInDoubt) }
 }
 
-function failure(error: Refused): Outcome {
-  return error.sure === 'unknown' ? { tone: 'warn', words: `Outcome unknown: ${error.message}` } : { tone: 'bad', words: `Not applied: ${error.message}` }
+/** Reads the written data again. A failure is reported without waiting for that, because the read is likely to hang too. */
+export async function thenRead<T>(write: Promise<T>, read: () => Promise<unknown>): Promise<T> {
+  await write.then(read, () => void read())
+  return write
+}
+
+function failure(error: Refused, isInDoubt: boolean): Outcome {
+  if (error.sure === 'unknown') return { tone: 'warn', words: `Outcome unknown: ${error.message}` }
+  if (isInDoubt) return { tone: 'warn', words: `The earlier attempt may have been applied. This one was not: ${error.message}` }
+  return { tone: 'bad', words: `Not applied: ${error.message}` }
 }
 
 export function OutcomeView({ outcome, busy }: { outcome: Outcome | null; busy: boolean }) {

@@ -84,7 +84,7 @@ export function Field({ value, onChange, type = 'text', min, placeholder, mono, 
   )
 }
 
-type AreaProps = Noted & { value: string; onChange?: ((value: string) => void) | undefined; onPaste?: ClipboardEventHandler<HTMLTextAreaElement>; rows?: number }
+export type AreaProps = Noted & { value: string; onChange?: ((value: string) => void) | undefined; onPaste?: ClipboardEventHandler<HTMLTextAreaElement>; rows?: number }
 
 /** A textarea, which is read-only unless `onChange` is given. */
 export function Area({ value, onChange, onPaste, rows = 8, ...noted }: AreaProps) {
