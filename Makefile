@@ -164,7 +164,7 @@ BENCH ?=
 BENCH_ETCD ?= etcd
 
 # The pins also apply to the etcd client that the benchmark installs, so both clients use the same grpcio.
-bench: $(STAMP)  ## compare with etcd, sqlite3 and Redis, and regenerate docs/performance.md (90 minutes)
+bench: $(DEV_STAMP)  ## compare with etcd, sqlite3, PostgreSQL and Redis, and regenerate docs/performance.md (90 minutes)
 	BENCH_ETCD='$(BENCH_ETCD)' $(BIN)/python -m bench $(BENCH)
 	$(if $(BENCH),,BENCH_ETCD='$(BENCH_ETCD)' $(BIN)/python -m bench.matrix --publish)
 

@@ -164,8 +164,9 @@ def commit_of(directory: Path) -> str:
     A trailing "+" marks uncommitted changes, other than to the files that benchmarks write.
     """
     git = ("git", "-C", str(directory))
-    pages = ("docs/performance.md", "docs/sizing.md", "docs/overload.svg", "README.md")
-    written = [f":/!{path}" for path in ("bench/results", *pages)]
+    pages = ("performance.md", "sizing.md", "comparison.md", "overload.svg")
+    outputs = ("bench/results", "README.md", *(f"docs/{page}" for page in pages))
+    written = [f":/!{path}" for path in outputs]
     changed = _said(*git, "status", "--porcelain", "--untracked-files=no", ":/", *written)
     return _said(*git, "rev-parse", "--short", "HEAD") + ("+" if changed else "")
 

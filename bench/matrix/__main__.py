@@ -1,8 +1,9 @@
 """Time every feature through the interfaces that users call, beside the store they would pick.
 
-Embedded and shared stores are compared with sqlite3, clusters of one and four groups with etcd, and
-the gateway with Redis. A cell shows the elapsed and the CPU time per unit in microseconds, and the
-ratio of elapsed time to the peer's, so lower is better. A failed job or wrong result ends the run.
+Embedded and shared stores are compared with sqlite3, clusters of one and four groups with etcd, a
+cluster's records with PostgreSQL, and the gateway with Redis. A cell shows the elapsed and the CPU
+time per unit in microseconds, and the ratio of elapsed time to the peer's, so lower is better. A
+failed job or wrong result ends the run.
 
 Without --keys and --value-bytes, every standard size is measured. With --publish, each store and
 size replaces its own published results as soon as it is complete.

@@ -16,9 +16,9 @@ from bench.builds import BenchmarkError, Build
 from bench.cluster import Running, cluster, reserved_ports
 from bench.matrix.dataset import Size
 from bench.matrix.job import Job
-from bench.matrix.jobs import REDIS_JOBS, STORE_JOBS
+from bench.matrix.jobs import RECORD_JOBS, REDIS_JOBS, STORE_JOBS
 from bench.measuring import memory_megabytes, precise_cpu_seconds
-from bench.peers import redis
+from bench.peers import postgresql, redis
 from bench.peers.processes import running
 from bench.stores import HOST, Etcd, run
 from bench.worker_process import Worker
@@ -143,6 +143,11 @@ def _etcdctl(build: Build) -> str:
     return str(beside.absolute()) if os.access(beside, os.X_OK) else "etcdctl"
 
 
+def _postgresql(build: Build, stack: ExitStack, directory: Path) -> Servers:
+    address, pids = stack.enter_context(postgresql.started())
+    return Servers("postgresql.PostgreSQL", [address], pids)
+
+
 def _redis(build: Build, stack: ExitStack, directory: Path) -> Servers:
     return Servers("base.RedisClient", [redis.PORT], [stack.enter_context(redis.started())])
 
@@ -158,6 +163,12 @@ PEERS: Final = {
         lambda build: {build.etcd: "etcd-server", _etcdctl(build): "etcd-client"},
     ),
     "sqlite3": Peer(_sqlite, lambda _: sqlite3.sqlite_version, lambda _: {"sqlite3": "sqlite3"}),
+    "PostgreSQL": Peer(
+        _postgresql,
+        lambda _: postgresql.version(),
+        lambda _: {postgresql.program("initdb"): "postgresql"},
+        RECORD_JOBS,
+    ),
     "Redis": Peer(_redis, _redis_version, lambda _: {"redis-server": "redis-server"}, REDIS_JOBS),
 }
 STORES: Final = {
@@ -165,5 +176,6 @@ STORES: Final = {
     "groups": Store("Four groups", partial(_cluster, 4), "etcd"),
     "embedded": Store("Embedded", partial(_local, "ours.Embedded"), "sqlite3"),
     "shared": Store("Shared", partial(_local, "ours.Shared"), "sqlite3"),
+    "records": Store("Cluster", partial(_cluster, 1), "PostgreSQL"),
     "gateway": Store("Redis gateway", _gateway, "Redis"),
 }

@@ -6,12 +6,18 @@ from typing import Final
 
 from bench.matrix import summary
 from bench.matrix.dataset import BULK_KEYS_MAX, DATA_BYTES_MAX, USUAL_SIZE, Size
+from bench.matrix.job import Job
+from bench.matrix.jobs import KEY_JOBS, RECORD_JOBS, REDIS_JOBS
 from bench.matrix.rounds import Cell
-from bench.matrix.sides import PEERS, STORES
+from bench.matrix.sides import STORES
 from bench.pages.tables import Found, Section, table
 
 EXTREMES: Final = 3
 """How many of the best and of the worst jobs are named."""
+_CELLS: Final = (
+    "A cell shows shardkv's microseconds per call, or per unit, with {}. The ratio to the peer's "
+    "time is in parentheses."
+)
 
 
 def matrix(found: Found) -> Section:
@@ -27,17 +33,11 @@ def matrix(found: Found) -> Section:
     yield "### All jobs\n"
     main = _main_runs(runs)
     yield (
-        f"A cell shows microseconds per call, or per unit, with {_size(main[0])}. The ratio is in "
-        "parentheses. Jobs that cannot be repeated, such as loads, vary by up to two times.\n"
+        f"{_CELLS.format(_size(main[0]))} Jobs that cannot be repeated, such as loads, vary by up "
+        "to two times. The jobs on records are in the [comparison](comparison.md#records).\n"
     )
-    for jobs in dict.fromkeys(peer.jobs for peer in PEERS.values()):
-        shown = [run for run in main if PEERS[STORES[run["store"]].peer].jobs == jobs]
-        lines = [
-            (_code(job.name), *(_time_and_ratio(run["rows"].get(job.name)) for run in shown))
-            for job in jobs
-        ]
-        if shown:
-            yield table(("Job", *map(_title, shown)), lines)
+    yield from _jobs(KEY_JOBS, main)
+    yield from _jobs(REDIS_JOBS, main)
     yield "### How the peers do the jobs\n"
     yield (
         "- **etcd** has three members, like shardkv's cluster, and is called at its leader through "
@@ -47,6 +47,9 @@ def matrix(found: Found) -> Section:
         "- **sqlite3** has `WITHOUT ROWID` tables, `journal_mode=WAL` and `synchronous=FULL`. "
         "Records are JSON with expression\n  indexes, and asyncio calls go to a thread, as in "
         "aiosqlite. A migration and a claim are each one `UPDATE`.\n"
+        "- **PostgreSQL** is a primary with two standbys, and a commit waits for one of them. It "
+        "has default settings and a column\n  for each field, and is called through psycopg on a "
+        "Unix socket. Loads use `COPY`, and a claim uses `SKIP LOCKED`.\n"
         "- **Redis** is one server with `appendfsync always` and no replicas, whereas the gateway "
         "has three nodes behind it.\n"
     )
@@ -58,6 +61,29 @@ def matrix(found: Found) -> Section:
         "however large the store is. Records are padded to the value size, but take at least 100 "
         "bytes. The large file has 1 KiB for each such entry.\n"
     )
+
+
+def records(found: Found) -> Section:
+    """Yield the table of the comparison page."""
+    main = _main_runs(found["runs"])
+    yield (
+        f"{_CELLS.format(_size(main[0]))} Above 1, the peer is faster. "
+        "[Performance](performance.md#how-the-peers-do-the-jobs) has the method.\n"
+    )
+    yield from _jobs(RECORD_JOBS, main)
+
+
+def _jobs(jobs: Sequence[Job], runs: Sequence[Found]) -> Section:
+    shown = [run for run in runs if any(job.name in run["rows"] for job in jobs)]
+    lines = [
+        (
+            _code(job.name.removeprefix("records: ")),
+            *(_time_and_ratio(run["rows"].get(job.name)) for run in shown),
+        )
+        for job in jobs
+    ]
+    if shown:
+        yield table(("Job", *map(_title, shown)), lines)
 
 
 def conclusions(runs: Sequence[Found]) -> Section:

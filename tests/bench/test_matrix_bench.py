@@ -14,7 +14,7 @@ from bench.matrix.dataset import Dataset, Size
 from bench.matrix.job import WrongResult
 from bench.matrix.sides import PEERS, STORES
 from bench.matrix.worker import Runner
-from bench.peers import redis
+from bench.peers import postgresql, redis
 from tests.support.platforms import needs_linux
 from tests.support.ports import free_base_port, free_base_port_with
 
@@ -30,6 +30,7 @@ TINY = ["--keys=1000", "--rounds=1", "--seconds=0.001"]
         ("embedded", ["sqlite3"]),
         ("shared", ["sqlite3"]),
         ("cluster", ["etcd", "etcdctl"]),
+        ("records", [postgresql.program("initdb")]),
         ("gateway", ["redis-server"]),
     ],
 )

@@ -43,6 +43,8 @@ def test_published_pages_match_the_result_files() -> None:
 
     assert report.PAGE.read_text() == report.page(results), advice
     assert report.SIZING_PAGE.read_text() == report.sizing_page(results), advice
+    comparison = report.COMPARISON_PAGE.read_text()
+    assert comparison == report.comparison(comparison, results), advice
 
 
 def test_a_section_names_a_setup_that_differs_from_the_introduction() -> None:
@@ -105,7 +107,7 @@ def test_the_readme_table_also_shows_a_loss() -> None:
         "failover": outages,
     }
 
-    text = report.readme(f"a\n{report.README_BEGIN}stale\n{report.README_END}b\n", results)
+    text = report.readme(f"a\n{report.GENERATED_BEGIN}stale\n{report.GENERATED_END}b\n", results)
 
     assert "| 32 processes | 500 | 0.5 | 500 | 0.5 |" in text
     assert "writes resume in 2.0 s (etcd: 1.0 s)" in text

@@ -152,12 +152,30 @@ class Queue(ABC):
     def size(self) -> int: ...
 
 
-class StoreClient(Client, ABC):
-    """A client of a key/value store. Every write is on disk when it returns."""
+class RecordClient(Client, ABC):
+    """A client of a store of records. Every write is on disk when it returns."""
+
+    admits_several_processes = True
+
+    @abstractmethod
+    def table(self, name: str) -> Table: ...
+
+    @abstractmethod
+    def queue(self, name: str) -> Queue: ...
+
+    def require_record_calls(self) -> None:
+        """Raise `Unsupported` for a baseline that predates `migrate`, `claim` and their like."""
+
+    def released(self) -> AbstractContextManager[None]:
+        """Let other processes use the store. The blocking methods may be unusable meanwhile."""
+        return contextlib.nullcontext()
+
+
+class StoreClient(RecordClient):
+    """A client of a store that also has plain keys, files and a command line."""
 
     import_code: str
     """A Python program that imports the client library."""
-    admits_several_processes = True
 
     @abstractmethod
     def put(self, key: str, value: bytes) -> None: ...
@@ -221,15 +239,6 @@ class StoreClient(Client, ABC):
     def read_file(self, name: str) -> Iterable[bytes]: ...
 
     @abstractmethod
-    def table(self, name: str) -> Table: ...
-
-    def require_record_calls(self) -> None:
-        """Raise `Unsupported` for a baseline that predates `migrate`, `claim` and their like."""
-
-    @abstractmethod
-    def queue(self, name: str) -> Queue: ...
-
-    @abstractmethod
     def for_asyncio(self, runner: asyncio.Runner) -> AbstractContextManager[AsyncCalls]:
         """Open an asyncio client. The blocking methods may be unusable until it is closed."""
 
@@ -245,10 +254,6 @@ class StoreClient(Client, ABC):
     @abstractmethod
     def short_session(self, key: str, values: Mapping[str, bytes]) -> bytes | None:
         """Open the store or a connection, get `key`, put each value, and close it."""
-
-    def released(self) -> AbstractContextManager[None]:
-        """Let other processes use the store. The blocking methods may be unusable meanwhile."""
-        return contextlib.nullcontext()
 
     @abstractmethod
     def get_code(self, key: str) -> str:

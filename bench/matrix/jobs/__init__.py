@@ -4,12 +4,13 @@ from typing import Final
 
 from bench.matrix.jobs import deletes, files, interfaces, keys, programs, records, redis
 
-STORE_JOBS: Final = (
+KEY_JOBS: Final = (
     *keys.JOBS,
     *interfaces.JOBS,
     *programs.JOBS,
     *deletes.JOBS,
     *files.JOBS,
-    *records.JOBS,
 )
+RECORD_JOBS: Final = tuple(records.JOBS)
+STORE_JOBS: Final = (*KEY_JOBS, *RECORD_JOBS)
 REDIS_JOBS: Final = tuple(redis.JOBS)

@@ -9,7 +9,7 @@ from dataclasses import fields, replace
 from pathlib import Path
 from typing import Final
 
-from bench.matrix.clients.base import StoreClient
+from bench.matrix.clients.base import RecordClient
 from bench.matrix.dataset import REGION_SIZE, TEAM_SIZE, Dataset, Ticket, User, email, record_key
 from bench.matrix.job import Jobs, Steps, Timed, Unsupported, expect
 from bench.worker_process import Worker
@@ -24,25 +24,25 @@ CUSTOMERS: Final = "customers"
 QUEUE_JOBS: Final = 800
 WARM_UP_JOBS: Final = 5
 """For each worker. With `QUEUE_JOBS`, they fit in the smallest queue."""
-JOBS: Final = Jobs[StoreClient](LOAD)
+JOBS: Final = Jobs[RecordClient](LOAD)
 
 
 @JOBS.add(LOAD, once=True)
-def load(store: StoreClient, data: Dataset) -> Steps:
+def load(store: RecordClient, data: Dataset) -> Steps:
     table, users = store.table(USERS), data.users
     yield Timed(lambda: table.put_many(users), len(users))
     expect(table.get(record_key(0)), data.user(0))
 
 
 @JOBS.add(INDEX, once=True)
-def build_index(store: StoreClient, data: Dataset) -> Steps:
+def build_index(store: RecordClient, data: Dataset) -> Steps:
     table = store.table(USERS)
     yield Timed(lambda: table.create_index("team"), data.bulk_size)
     expect(table.count("team", 0), TEAM_SIZE)
 
 
 @JOBS.add(UNIQUE_INDEX, once=True)
-def build_unique_index(store: StoreClient, data: Dataset) -> Steps:
+def build_unique_index(store: RecordClient, data: Dataset) -> Steps:
     table = store.table(USERS)
     yield Timed(lambda: table.create_index("email", unique=True), data.bulk_size)
     expect(table.query("email", email(0)), [data.user(0)])
@@ -50,7 +50,7 @@ def build_unique_index(store: StoreClient, data: Dataset) -> Steps:
 
 
 @JOBS.add("records: get")
-def get(store: StoreClient, data: Dataset) -> Steps:
+def get(store: RecordClient, data: Dataset) -> Steps:
     table = store.table(USERS)
     number, user = yield Timed(
         lambda: (number := random.randrange(data.bulk_size), table.get(record_key(number)))
@@ -59,7 +59,7 @@ def get(store: StoreClient, data: Dataset) -> Steps:
 
 
 @JOBS.add("records: put, same values", needs=INDEXES)
-def overwrite(store: StoreClient, data: Dataset) -> Steps:
+def overwrite(store: RecordClient, data: Dataset) -> Steps:
     """Only a field without an index changes."""
     table, edits = store.table(USERS), itertools.count()
 
@@ -73,7 +73,7 @@ def overwrite(store: StoreClient, data: Dataset) -> Steps:
 
 
 @JOBS.add("records: get_row and conditional put", needs=INDEXES)
-def conditional_put(store: StoreClient, data: Dataset) -> Steps:
+def conditional_put(store: RecordClient, data: Dataset) -> Steps:
     store.require_record_calls()
     table, edits = store.table(USERS), itertools.count()
 
@@ -88,12 +88,12 @@ def conditional_put(store: StoreClient, data: Dataset) -> Steps:
 
 
 @JOBS.add("records: query of 1", needs=INDEXES)
-def query_one(store: StoreClient, data: Dataset) -> Steps:
+def query_one(store: RecordClient, data: Dataset) -> Steps:
     return _query(store, "email", lambda: email(random.randrange(data.bulk_size)), 1, units=1)
 
 
 @JOBS.add("records: query of 10 with __in", needs=INDEXES)
-def query_any(store: StoreClient, data: Dataset) -> Steps:
+def query_any(store: RecordClient, data: Dataset) -> Steps:
     store.require_record_calls()
     table = store.table(USERS)
 
@@ -106,19 +106,19 @@ def query_any(store: StoreClient, data: Dataset) -> Steps:
 
 
 @JOBS.add("records: query of 100", needs=INDEXES)
-def query_team(store: StoreClient, data: Dataset) -> Steps:
+def query_team(store: RecordClient, data: Dataset) -> Steps:
     teams = data.bulk_size // TEAM_SIZE
     return _query(store, "team", lambda: random.randrange(teams), TEAM_SIZE, units=1)
 
 
 @JOBS.add("records: query of 10,000, per record", needs=INDEXES)
-def query_region(store: StoreClient, data: Dataset) -> Steps:
+def query_region(store: RecordClient, data: Dataset) -> Steps:
     matches = min(data.bulk_size, REGION_SIZE)
     return _query(store, "region", lambda: 0, matches, units=matches)
 
 
 def _query(
-    store: StoreClient, field: str, pick: Callable[[], str | int], matches: int, units: int
+    store: RecordClient, field: str, pick: Callable[[], str | int], matches: int, units: int
 ) -> Steps:
     table = store.table(USERS)
     value, users = yield Timed(lambda: (value := pick(), table.query(field, value)), units)
@@ -126,19 +126,19 @@ def _query(
 
 
 @JOBS.add("records: count of 10,000, per record", needs=INDEXES)
-def count_region(store: StoreClient, data: Dataset) -> Steps:
+def count_region(store: RecordClient, data: Dataset) -> Steps:
     table, matches = store.table(USERS), min(data.bulk_size, REGION_SIZE)
     yield Timed(lambda: expect(table.count("region", 0), matches), matches)
 
 
 @JOBS.add("records: scan, per record")
-def scan(store: StoreClient, data: Dataset) -> Steps:
+def scan(store: RecordClient, data: Dataset) -> Steps:
     table = store.table(USERS)
     yield Timed(lambda: expect(table.scan(), data.bulk_size), data.bulk_size)
 
 
 @JOBS.add("records: put, new unique value", needs=INDEXES)
-def insert(store: StoreClient, data: Dataset) -> Steps:
+def insert(store: RecordClient, data: Dataset) -> Steps:
     table, numbers = store.table(USERS), itertools.count(data.bulk_size)
 
     def call() -> User:
@@ -151,7 +151,7 @@ def insert(store: StoreClient, data: Dataset) -> Steps:
 
 
 @JOBS.add("records: delete", once=True, needs=INDEXES)
-def delete(store: StoreClient, data: Dataset) -> Steps:
+def delete(store: RecordClient, data: Dataset) -> Steps:
     table = store.table(USERS)
 
     def call() -> None:
@@ -163,7 +163,7 @@ def delete(store: StoreClient, data: Dataset) -> Steps:
 
 
 @JOBS.add("records: query.delete, per record", once=True, needs=INDEXES)
-def delete_region(store: StoreClient, data: Dataset) -> Steps:
+def delete_region(store: RecordClient, data: Dataset) -> Steps:
     store.require_record_calls()
     table = store.table(USERS)
     matches = table.count("region", 0)
@@ -172,7 +172,7 @@ def delete_region(store: StoreClient, data: Dataset) -> Steps:
 
 
 @JOBS.add(IMPORT, once=True)
-def import_file(store: StoreClient, data: Dataset) -> Steps:
+def import_file(store: RecordClient, data: Dataset) -> Steps:
     store.require_record_calls()
     table, path = store.table(CUSTOMERS), Path("customers.csv")
     with path.open("w", newline="") as file:
@@ -184,7 +184,7 @@ def import_file(store: StoreClient, data: Dataset) -> Steps:
 
 
 @JOBS.add("records: migrate, per record", once=True, needs=[IMPORT])
-def migrate(store: StoreClient, data: Dataset) -> Steps:
+def migrate(store: RecordClient, data: Dataset) -> Steps:
     """Like those of the first load, these records have no index."""
     store.require_record_calls()
     table = store.table(CUSTOMERS)
@@ -193,7 +193,7 @@ def migrate(store: StoreClient, data: Dataset) -> Steps:
 
 
 @JOBS.add("records: load with unique index, per record", once=True)
-def load_unique(store: StoreClient, data: Dataset) -> Steps:
+def load_unique(store: RecordClient, data: Dataset) -> Steps:
     table, users = store.table("members"), data.users
     table.create_index("email", unique=True)
     yield Timed(lambda: table.put_many(users), len(users))
@@ -201,16 +201,16 @@ def load_unique(store: StoreClient, data: Dataset) -> Steps:
 
 
 @JOBS.add("records: queue, 1 worker, per job", once=True)
-def queue_alone(store: StoreClient, data: Dataset) -> Steps:
+def queue_alone(store: RecordClient, data: Dataset) -> Steps:
     return _work_on_queue(store, data, workers=1)
 
 
 @JOBS.add("records: queue, 8 worker processes, per job", once=True)
-def queue_contended(store: StoreClient, data: Dataset) -> Steps:
+def queue_contended(store: RecordClient, data: Dataset) -> Steps:
     return _work_on_queue(store, data, workers=8)
 
 
-def _work_on_queue(store: StoreClient, data: Dataset, workers: int) -> Steps:
+def _work_on_queue(store: RecordClient, data: Dataset, workers: int) -> Steps:
     """Each worker claims a job with a visibility timeout, and then deletes it."""
     store.require_record_calls()
     if workers > 1 and not store.admits_several_processes:
