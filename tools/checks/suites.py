@@ -123,5 +123,6 @@ NIGHTLY: Final = (
     ),
     Suite("real", "make ci-real", 30),
     Suite("million", "make combined COMBINED_RECORDS=1000000 PYTEST_ARGS='-k test_records'", 20),
+    Suite("service", "make combined COMBINED_RECORDS=1000000 PYTEST_ARGS='-k test_service'", 20),
 )
 """Everything that the release check samples or omits."""
