@@ -9,6 +9,7 @@ import json
 import os
 import signal
 import socket
+import ssl
 import subprocess
 import sys
 import tempfile
@@ -42,6 +43,7 @@ class Running:
     pids: tuple[int, ...]
     data: Path = Path()
     program: tuple[str, ...] = PROGRAM
+    tls_ca: str | None = None
     _restarted: "dict[int, subprocess.Popen[bytes]]" = field(default_factory=dict)
 
     def pid(self, number: int) -> int:
@@ -74,18 +76,21 @@ class Running:
 
     def state(self, number: int) -> dict[str, Any]:
         """Return a node's `/status` response. Raises `OSError` if the node is unreachable."""
-        return _document(self._http(number) + "/status")
+        said: dict[str, Any] = json.loads(self._get(number, "/status"))
+        return said
 
     def metric(self, number: int, name: str) -> float:
         """Return the value of a metric from a node's `/metrics`, summed over all labels."""
-        with urllib.request.urlopen(self._http(number) + "/metrics", timeout=10) as answer:
-            lines = answer.read().decode().splitlines()
+        lines = self._get(number, "/metrics").decode().splitlines()
         fitting = (line for line in lines if line.startswith((name + " ", name + "{")))
         return sum(float(line.rpartition(" ")[2]) for line in fitting)
 
-    def _http(self, number: int) -> str:
+    def _get(self, number: int, path: str) -> bytes:
         host, _, port = self.endpoints[number].rpartition(":")
-        return f"http://{host}:{int(port) + 2}"
+        url = f"{'https' if self.tls_ca else 'http'}://{host}:{int(port) + 2}{path}"
+        context = ssl.create_default_context(cafile=self.tls_ca) if self.tls_ca else None
+        with urllib.request.urlopen(url, timeout=10, context=context) as answer:
+            return bytes(answer.read())
 
     def leader(self, gid: int = 1) -> int:
         """Wait until a group has a leader, and return the leader's node number."""
@@ -98,12 +103,6 @@ class Running:
                         return number
             time.sleep(0.05)
         raise RuntimeError(f"group {gid} has no leader")
-
-
-def _document(address: str) -> dict[str, Any]:
-    with urllib.request.urlopen(address, timeout=5) as answer:
-        said: dict[str, Any] = json.load(answer)
-    return said
 
 
 @contextlib.contextmanager
@@ -129,6 +128,7 @@ def cluster(
     program: tuple[str, ...] = PROGRAM,
     environment: Mapping[str, str] | None = None,
     data: Path | None = None,
+    backup: Path | None = None,
 ) -> Iterator[Running]:
     """Run `shardkv up` in a temporary directory, and yield once the cluster is ready.
 
@@ -136,6 +136,7 @@ def cluster(
         program: The command that runs `shardkv`.
         environment: The nodes' environment; by default, that of this process.
         data: A directory to use instead, which is kept and may already hold a cluster.
+        backup: A backup to restore first, onto three nodes.
     """
     with (
         reserved_ports() as port,
@@ -143,7 +144,12 @@ def cluster(
         tempfile.NamedTemporaryFile(prefix="shardkv-bench-", suffix=".log") as log,
     ):
         directory = temporary if data is None else str(data)
-        command = [*program, "up", "--data", directory, "--base-port", str(port), *flags]
+        place = "--data", directory, "--base-port", str(port)
+        if backup is not None:
+            restore = [*program, "restore", str(backup), "--nodes", "3", *place]
+            if subprocess.run(restore, stdout=log, stderr=log, check=False).returncode:
+                raise RuntimeError(f"`shardkv restore` failed: {Path(log.name).read_text()[-400:]}")
+        command = [*program, "up", *place, *flags]
         process = subprocess.Popen(
             command, stdout=subprocess.PIPE, stderr=log, text=True, env=environment
         )
@@ -157,7 +163,8 @@ def cluster(
                 if not line.startswith("page "):
                     nodes.append(line.split())
             endpoints, pids = tuple(n[2] for n in nodes), tuple(int(n[4]) for n in nodes)
-            running = Running(endpoints, pids, Path(directory), program)
+            tls_ca = (environment or os.environ).get("SHARDKV_TLS_CA")
+            running = Running(endpoints, pids, Path(directory), program, tls_ca)
             yield running
         except Exception:
             print(Path(log.name).read_text(errors="replace")[-4000:], file=sys.stderr)

@@ -4,9 +4,8 @@ python -m bench.report
 """
 
 import json
-import re
 import textwrap
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Final
 
 from bench.builds import ROOT
@@ -140,13 +139,13 @@ def page(results: Results) -> str:
     """Return the text of the performance page."""
     body = [*_sections(SECTIONS, results), RUNNING]
     setup = wrap(SETUP.format_map(results["clients"]["about"]))
-    return "\n".join([SUMMARY, _contents(body), setup, *body])
+    return "\n".join([SUMMARY, setup, *body])
 
 
 def sizing_page(results: Results) -> str:
     """Return the text of the sizing page."""
     body = [*_sections(SIZING_SECTIONS, results)]
-    return "\n".join([SIZING_INTRODUCTION, _contents(body), *body])
+    return "\n".join([SIZING_INTRODUCTION, *body])
 
 
 def readme(text: str, results: Results) -> str:
@@ -173,15 +172,6 @@ def wrap(block: str) -> str:
     if block.startswith(("|", "- ")):
         return block
     return textwrap.fill(block, 120, break_long_words=False, break_on_hyphens=False) + "\n"
-
-
-def _contents(blocks: Sequence[str]) -> str:
-    titles = re.findall(r"(?m)^## (.+)$", "\n".join(blocks))
-    links = [
-        f"[{title}](#{re.sub(r'[^a-z -]', '', title.lower()).replace(' ', '-')})"
-        for title in titles
-    ]
-    return wrap(f"**Contents:** {', '.join(links)}.")
 
 
 def _sections(sections: Sections, results: Results) -> Iterator[str]:

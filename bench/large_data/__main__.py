@@ -36,7 +36,7 @@ from bench.pages.tables import Found
 from bench.stores import Etcd
 
 VALUE_BYTES_MAX: Final = 1_000_000
-RUN_IDENTITY: Final = ("system", "method", "megabytes", "value_bytes")
+RUN_IDENTITY: Final = ("system", "method", "tls", "megabytes", "value_bytes")
 UNRECORDED_OPTIONS: Final = ("etcd", "out", "publish", "logs")
 
 
@@ -73,6 +73,7 @@ def _parser() -> argparse.ArgumentParser:
         ("--step-seconds", positive, 1200.0, "the time after which a step fails"),
     ):
         add(flag, type=kind, default=default, metavar="N", help=f"{text} (default: {default:g})")
+    add("--tls", action="store_true", help="encrypt all traffic of the shardkv cluster")
     add("--checkout", type=Path, help="run the nodes and the clients from this checkout")
     add("--etcd", default=ETCD_PROGRAM, help="the etcd binary (default: $BENCH_ETCD or etcd)")
     add("--logs", type=Path, help="copy the logs of shardkv's nodes to this directory")
@@ -91,6 +92,8 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
         parser.error(f"{options.checkout} is not a checkout of shardkv")
     if options.checkout and options.publish:
         parser.error("the results of another checkout cannot be published; use --out")
+    if options.tls and options.systems != ["shardkv"]:
+        parser.error("--tls applies only to --systems shardkv")
     if options.out and options.out.suffix != ".json":
         parser.error("--out must end with .json")
     if "etcd" in options.systems and shutil.which(options.etcd) is None:
@@ -102,7 +105,7 @@ def merged(earlier: Sequence[Found], run: Found) -> list[Found]:
     """Add a run, and drop earlier runs with the same load if it repeats all of their steps."""
 
     def is_repeated(old: Found) -> bool:
-        is_same_load = all(old[name] == run[name] for name in RUN_IDENTITY)
+        is_same_load = all(old.get(name) == run.get(name) for name in RUN_IDENTITY)
         return is_same_load and set(old["steps"]) <= set(run["steps"])
 
     return [*(old for old in earlier if not is_repeated(old)), run]
@@ -129,6 +132,7 @@ def _measure(system: str, value_bytes: int, build: Build, options: argparse.Name
     run: dict[str, Any] = {
         "system": system,
         "method": options.method,
+        "tls": options.tls,
         "megabytes": options.megabytes,
         "value_bytes": value_bytes,
         "date": datetime.now(UTC).date().isoformat(),

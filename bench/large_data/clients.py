@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
+from itertools import batched
 from random import Random
 from typing import Any, Final, Protocol
 
@@ -22,6 +23,8 @@ RETRY_SECONDS: Final = 0.5
 PUT_CALLERS: Final = 64
 BACKGROUND_BATCH_SECONDS: Final = 0.2
 GIGABYTE: Final = 10**9
+EXPIRING_PREFIX: Final = b"session/"
+TTL_SECONDS: Final = 5
 
 
 class Store(Protocol):
@@ -151,6 +154,19 @@ async def delete_prefix(kv: aio.Store, dataset: Dataset) -> int:
     deleted = await kv.delete_prefix(DELETED_PREFIX, timeout=LOADER_TIMEOUT_SECONDS)
     dataset.acknowledge_delete()
     return deleted * dataset.value_bytes
+
+
+async def expire(kv: aio.Store, dataset: Dataset) -> int:
+    """Write a tenth of the data again under other keys with a TTL, and wait until they are gone."""
+    rng, keys = Random(0), dataset.keys // 10
+    for numbers in batched(range(keys), dataset.batch_keys, strict=False):
+        values = {
+            b"%b%d" % (EXPIRING_PREFIX, n): rng.randbytes(dataset.value_bytes) for n in numbers
+        }
+        await kv.put_many(values, ttl=TTL_SECONDS, timeout=LOADER_TIMEOUT_SECONDS)
+    while await kv.count(EXPIRING_PREFIX, timeout=LOADER_TIMEOUT_SECONDS):  # noqa: ASYNC110
+        await asyncio.sleep(RETRY_SECONDS)
+    return keys * dataset.value_bytes
 
 
 async def read_all(kv: aio.Store, dataset: Dataset) -> int:

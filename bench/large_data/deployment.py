@@ -2,6 +2,7 @@
 
 import argparse
 import contextlib
+import os
 import shutil
 import tempfile
 from collections import Counter
@@ -9,11 +10,12 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, ClassVar, Final
+from unittest.mock import patch
 
 from bench.builds import ROOT, BenchmarkError, Build
 from bench.cluster import cluster
 from bench.large_data.nodes import Nodes
-from bench.stores import Etcd
+from bench.stores import Etcd, make_certificates
 from bench.worker_process import Worker
 
 COMMAND_SECONDS: Final = 60.0
@@ -74,12 +76,27 @@ def deployed(
                 owner, owner, lambda: {"store": owner.pid}, directories=lambda: [Path(path)]
             )
         else:
+            if options.tls:
+                stack.enter_context(_tls_environment())
             running = stack.enter_context(cluster(program=build.program))
             nodes, endpoints = Nodes(running), running.endpoints
             if options.logs:
                 stack.callback(_copy_logs, nodes, options.logs / str(value_bytes))
             loader, light = connect(endpoints=endpoints), connect(endpoints=endpoints)
             yield Deployment(loader, light, nodes.pids, nodes.events, nodes.directories, nodes)
+
+
+@contextlib.contextmanager
+def _tls_environment() -> Iterator[None]:
+    """Make every node, client and command that this process starts use TLS."""
+    with tempfile.TemporaryDirectory(prefix="bench-tls-") as directory:
+        files = make_certificates(Path(directory))
+        variables = {
+            "SHARDKV_TLS_CA": files.ca, "SHARDKV_TLS_CERT": files.certificate,
+            "SHARDKV_TLS_KEY": files.key, "SHARDKV_TLS_CLIENT_AUTH": "false",
+        }  # fmt: skip
+        with patch.dict(os.environ, variables):
+            yield
 
 
 def _copy_logs(nodes: Nodes, directory: Path) -> None:

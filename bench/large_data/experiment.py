@@ -6,6 +6,7 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
+from pathlib import Path
 from typing import Any, Final
 
 from bench.builds import BenchmarkError
@@ -19,9 +20,9 @@ from bench.overload.monitors import MEMORY_INTERVAL_SECONDS, repeating
 
 type Result = dict[str, Any]
 
-STEPS_WITH_WRITES: Final = ("restart", "replace", "add", "backup", "export", "delete")
+STEPS_WITH_WRITES: Final = ("restart", "replace", "add", "backup", "export", "expire", "delete")
 STEPS: Final = {
-    "shardkv": ("load", "overwrite", "idle", *STEPS_WITH_WRITES, "read"),
+    "shardkv": ("load", "overwrite", "idle", *STEPS_WITH_WRITES, "read", "restore"),
     "etcd": ("load", "overwrite"),
     "embedded": ("load", "overwrite", "idle", "delete", "read"),
 }
@@ -165,11 +166,25 @@ class Experiment:
             self._command(*words, f"{directory}/output")
             return {"bytes": self._live_bytes, "seconds": time.monotonic() - began}
 
+    def _expire(self) -> Result:
+        return {"bytes": self._deployment.loader.run("expire", seconds=self._remaining())}
+
     def _delete(self) -> Result:
         return {"bytes": self._deployment.loader.run("delete_prefix", seconds=self._remaining())}
 
     def _read(self) -> Result:
         return {"bytes": self._deployment.loader.run("read_all", seconds=self._remaining())}
+
+    def _restore(self) -> Result:
+        """Time a restore until the new cluster is ready, and then check every key in it."""
+        with tempfile.TemporaryDirectory(prefix="shardkv-bench-") as directory:
+            backup = Path(directory, "backup")
+            self._command("backup", "--rate", str(BACKUP_MIB_PER_SECOND), str(backup))
+            began, loader = time.monotonic(), self._deployment.loader
+            with self._nodes.restored(backup) as restored:
+                seconds = time.monotonic() - began
+                size = loader.run("read_copy", restored.endpoints, seconds=self._remaining())
+        return {"bytes": size, "seconds": seconds}
 
     @property
     def _nodes(self) -> Nodes:

@@ -9,10 +9,6 @@ CALL_SECONDS_MAX: Final = 1.0
 MEMORY_MB_MAX: Final = 250
 DISK_RATIO_MAX: Final = 2.0
 LAST_GIGABYTE_RATIO_MIN: Final = 0.5
-TARGET_VALUE_BYTES: Final = 4000
-"""The next two targets apply only to a load of values of this size."""
-ETCD_RATIO_MIN: Final = 0.8
-AMPLIFICATION_MAX: Final = 3.0
 
 
 def rate(step: Found) -> float:
@@ -35,7 +31,30 @@ def describe(name: str, step: Found) -> str:
     facts = [f"FAILED ({step['error']})"] if "error" in step else []
     if "calls" in step:
         facts += _facts(step)
+        facts += (f"MISSED TARGET: {target}" for target in _missed_targets(step))
     return f"{name}: {'; '.join(facts)}"
+
+
+def failures(step: Found) -> int:
+    return int(sum(step["failed_calls"].values()) + sum(step["failed_batches"].values()))
+
+
+def last_gigabyte_ratio(step: Found) -> float | None:
+    """Return the rate of a load's last gigabyte relative to its first, if it had more than two."""
+    gigabytes = step.get("gigabytes", [])
+    return gigabytes[0]["seconds"] / gigabytes[-1]["seconds"] if len(gigabytes) > 2 else None
+
+
+def _missed_targets(step: Found) -> list[str]:
+    is_met = {
+        f"no call over {CALL_SECONDS_MAX:g} s": step["longest_call_seconds"] <= CALL_SECONDS_MAX,
+        "no failure": not failures(step),
+        "no unplanned election": step["elections"] <= step["planned_transfers"],
+        f"at most {MEMORY_MB_MAX} MB of memory": step["memory_mb"] <= MEMORY_MB_MAX,
+        f"at most {DISK_RATIO_MAX:g} times the data": step.get("disk_ratio", 0) <= DISK_RATIO_MAX,
+        "a steady load": (last_gigabyte_ratio(step) or 1) >= LAST_GIGABYTE_RATIO_MIN,
+    }
+    return [target for target, met in is_met.items() if not met]
 
 
 def _facts(step: Found) -> Iterator[str]:

@@ -5,13 +5,14 @@ import shutil
 import subprocess
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import replace
 from pathlib import Path
 from statistics import fmean
 from typing import Any, Final
 
 from bench.builds import BenchmarkError
-from bench.cluster import Running
+from bench.cluster import Running, cluster
 from bench.stores import HOST, run
 
 BALANCED_PEAK: Final = 1.1
@@ -82,6 +83,10 @@ class Nodes:
         for path in self._running.directory(node).iterdir():
             if path.is_dir():
                 shutil.rmtree(path)
+
+    def restored(self, backup: Path) -> AbstractContextManager[Running]:
+        """Restore a backup into a second cluster, and start it."""
+        return cluster(program=self._running.program, backup=backup)
 
     def command(self, *words: str, seconds: float) -> str:
         """Run a `shardkv` command against the cluster, and return its output."""

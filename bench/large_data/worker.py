@@ -7,6 +7,7 @@ the method's arguments. The answer has the `result`, or an `error`.
 
 import asyncio
 import json
+import os
 import sys
 from random import Random
 from typing import Any
@@ -55,14 +56,28 @@ class Commands:
         assert isinstance(self._store, aio.Store)
         return await clients.delete_prefix(self._store, self._dataset)
 
+    async def expire(self) -> int:
+        assert isinstance(self._store, aio.Store)
+        return await clients.expire(self._store, self._dataset)
+
+    async def read_copy(self, endpoints: list[str]) -> int:
+        async with _connect_to_cluster(endpoints) as copy:
+            return await clients.read_all(copy, self._dataset)
+
     async def read_all(self) -> int:
         assert isinstance(self._store, aio.Store)
         return await clients.read_all(self._store, self._dataset)
 
 
+def _connect_to_cluster(endpoints: list[str]) -> "aio.Opening":
+    """Take the endpoints from the environment, because only then do the TLS variables apply."""
+    os.environ["SHARDKV_ENDPOINTS"] = ",".join(endpoints)
+    return aio.connect()
+
+
 async def _connect(settings: dict[str, Any]) -> clients.Store:
     if "endpoints" in settings:
-        return await aio.connect(settings["endpoints"])
+        return await _connect_to_cluster(settings["endpoints"])
     if "directory" in settings:
         return await aio.open(settings["directory"])
     # Imported late, because the Python client may come from a checkout with other internals.

@@ -52,7 +52,7 @@ def main(arguments: Sequence[str]) -> int:
     except BenchmarkError as error:
         print(f"bench: {error}", file=sys.stderr)
         return 2
-    print("", *map(report.wrap, page.conclusions(runs)), sep="\n")
+    print("", *map(report.wrap, [*page.conclusions(runs), *page.growing_costs(runs)]), sep="\n")
     print(f"finished in {(time.monotonic() - began) / 60:.1f} minutes")
     return 0
 

@@ -7,38 +7,29 @@ from bench.large_data import clients, dataset, experiment, figures
 from bench.pages.tables import Found, Section, table
 from bench.reports import TARGET_SECONDS
 
-EFFECTS: Final = ("Longest call, s", "Failures", "Elections", "Memory, MB")
+EFFECTS: Final = ("Longest call, s", "Failures", "Unplanned elections", "Memory, MB")
 
 METHOD: Final = f"""\
 A loader writes incompressible values in key order, and then overwrites all of them three times: in
 random order, in key order and in random order again. A batch has {dataset.BATCH_KEYS_MAX:,} keys or
 {dataset.BATCH_BYTES_MAX // 10**6} MB, whichever is less. shardkv gets one `put_many` call at a
 time. etcd gets {experiment.ETCD_BATCHES} batches at a time, as the largest transactions that it
-accepts, and starts compacting its history before each overwrite. With plain puts, both get
-{clients.PUT_CALLERS} at a time. Each run was made once.
+accepts, and starts compacting its history before each overwrite.  Each run was made once.
 """
 COLUMNS: Final = f"""\
 During every step, a light client in another process alternates small puts and gets, with pauses of
 {clients.LIGHT_PAUSE_SECONDS * 1000:.0f} ms. *Longest call* is its slowest one, and *failures* are
 its failed calls plus the loader's failed batches. *Memory* is the peak anonymous memory of any
-node; for an embedded store, it includes both clients, which run in its process. *Written per byte*
+node. *Written per byte*
 is the most that any node wrote to disk during the step, divided by the size of the values.
-"""
-TARGETS: Final = f"""\
-**Bold figures miss a target.** In every step, the targets are no call over
-{figures.CALL_SECONDS_MAX:g} s, no failure, no unplanned election and at most
-{figures.MEMORY_MB_MAX} MB of memory. A cluster should load {figures.TARGET_VALUE_BYTES:,}-byte
-values with `put_many` at {figures.ETCD_RATIO_MIN} times etcd's rate or more, and write at most
-{figures.AMPLIFICATION_MAX:g} bytes per byte. A node should catch up with at most one snapshot, and
-an idle node's disk should hold at most {figures.DISK_RATIO_MAX:g} times the live data.
 """
 OPERATIONS: Final = f"""\
 These steps follow in order, on the same data and without clearing the page cache. From *restart* to
 *delete*, the loader overwrites random keys at up to {experiment.WRITE_MB_PER_SECOND:g} MB/s. A cell
 shows the seconds per gigabyte of values and, in parentheses, the light client's longest call in
-seconds. Any other missed target follows in bold. The times include fixed costs, which weigh more in
-small runs. A backup's default `--rate` and the default [move budget](operations.md#speed-up-a-move)
-are lower than those used here. Compare only columns from one machine.
+seconds. Any failures and unplanned elections follow. The times include fixed costs, which weigh
+more in small runs. A backup's default `--rate` and the default
+[move budget](operations.md#speed-up-a-move) are lower than those used here.
 """
 STEP_TEXTS: Final = {
     "idle": f"Up to {experiment.IDLE_SECONDS:g} s without the loader. The cell shows disk usage",
@@ -49,15 +40,19 @@ STEP_TEXTS: Final = {
     "until the shards are balanced",
     "backup": f"`shardkv backup --rate {experiment.BACKUP_MIB_PER_SECOND}`",
     "export": "`shardkv export` of all of the loader's keys",
+    "expire": f"Another tenth of the data is written with a TTL of {clients.TTL_SECONDS} s, and "
+    "expires",
     "delete": "`delete_prefix` of a quarter of the keys",
     "read": "Every key is read, and compared with its last write or delete",
+    "restore": "`shardkv restore` of a new backup, until its three nodes are ready. Every key is "
+    "then checked",
 }
 
 
 def large_data(found: Found) -> Section:
     runs = sorted(found["runs"], key=lambda run: (*_load_of(run), run["system"]))
     yield "## Large data sets\n"
-    yield from (METHOD, COLUMNS, TARGETS)
+    yield from (METHOD, COLUMNS)
     yield from _largest(runs)
     yield table(
         ("Run", "Step", "MB/s", "Relative to etcd", "Written per byte", *EFFECTS),
@@ -91,12 +86,11 @@ def reports(found: Found) -> Section:
         "The latencies are those of the light client above.\n"
     )
     yield table(
-        ("Command", "Seconds", "Target, s", "Client's calls/s", "p99, ms", "Longest call, ms"),
+        ("Command", "Seconds", "Client's calls/s", "p99, ms", "Longest call, ms"),
         [
             [
                 f"`{name}`" if name in TARGET_SECONDS else name,
                 f"{step['seconds']:.1f}" if name in TARGET_SECONDS else "",
-                str(TARGET_SECONDS.get(name, "")),
                 *(f"{step[key]:.0f}" for key in ("calls_per_second", "p99_ms", "max_ms")),
             ]
             for name, step in found["steps"].items()
@@ -104,21 +98,19 @@ def reports(found: Found) -> Section:
     )
 
 
-def _load_of(run: Found) -> tuple[bool, int, int]:
-    return run["method"] == "put", run["value_bytes"], run["megabytes"]
+def _load_of(run: Found) -> tuple[bool, bool, int, int]:
+    return run["method"] == "put", run.get("tls", False), run["value_bytes"], run["megabytes"]
 
 
 def _title(run: Found) -> str:
     method = ", plain puts" if run["method"] == "put" else ""
-    return f"{run['system']}, {run['megabytes'] / 1000:g} GB of {run['value_bytes']:,} B{method}"
+    tls = " with TLS" if run.get("tls") else ""
+    size = f"{run['megabytes'] / 1000:g} GB of {run['value_bytes']:,} B"
+    return f"{run['system']}{tls}, {size}{method}"
 
 
 def _titled(run: Found, rows: Iterator[list[str]]) -> list[list[str]]:
     return [["" if number else _title(run), *row] for number, row in enumerate(rows)]
-
-
-def _marked(text: str, is_missed: bool) -> str:
-    return f"**{text}**" if is_missed else text
 
 
 def _largest(runs: Sequence[Found]) -> Section:
@@ -131,20 +123,16 @@ def _largest(runs: Sequence[Found]) -> Section:
         yield f"The largest load that a cluster completed here is {max(sizes) / 1000:g} GB.\n"
 
 
-def _effects(run: Found, step: Found) -> list[str]:
+def _effects(step: Found) -> list[str]:
     if "calls" not in step:
         return [""] * len(EFFECTS)
-    longest, memory = step["longest_call_seconds"], step["memory_mb"]
-    failures = sum(step["failed_calls"].values()) + sum(step["failed_batches"].values())
-    elections = step["elections"]
-    planned = min(elections, step["planned_transfers"])
-    cells = (
-        (f"{longest:.2f}", longest > figures.CALL_SECONDS_MAX),
-        (str(failures), failures > 0),
-        (f"{elections} ({planned} planned)" if planned else str(elections), elections > planned),
-        (f"{memory:,.0f}", memory > figures.MEMORY_MB_MAX),
-    )
-    return [_marked(text, is_missed and run["system"] != "etcd") for text, is_missed in cells]
+    unplanned = max(0, step["elections"] - step["planned_transfers"])
+    return [
+        f"{step['longest_call_seconds']:.2f}",
+        str(figures.failures(step)),
+        str(unplanned),
+        f"{step['memory_mb']:,.0f}",
+    ]
 
 
 def _etcd_ratio(run: Found, name: str, runs: Sequence[Found]) -> float | None:
@@ -160,37 +148,30 @@ def _etcd_ratio(run: Found, name: str, runs: Sequence[Found]) -> float | None:
 
 
 def _write_rows(run: Found, runs: Sequence[Found]) -> Iterator[list[str]]:
-    targeted = ("shardkv", "put_many", figures.TARGET_VALUE_BYTES, "load")
     for name, step in run["steps"].items():
         if name in STEP_TEXTS:
             continue
         if "error" in step:
-            yield [name, "**failed**", "", "", *_effects(run, step)]
+            yield [name, "**failed**", "", "", *_effects(step)]
             continue
-        has_targets = (run["system"], run["method"], run["value_bytes"], name) == targeted
-        written, relative = figures.write_amplification(step), ""
-        if (ratio := _etcd_ratio(run, name, runs)) is not None:
-            relative = _marked(f"{ratio:.2f}", has_targets and ratio < figures.ETCD_RATIO_MIN)
+        ratio = _etcd_ratio(run, name, runs)
         yield [
             name,
             f"{figures.rate(step):.1f}",
-            relative,
-            _marked(f"{written:.1f}", has_targets and written > figures.AMPLIFICATION_MAX),
-            *_effects(run, step),
+            "" if ratio is None else f"{ratio:.2f}",
+            f"{figures.write_amplification(step):.1f}",
+            *_effects(step),
         ]
 
 
 def _growth(runs: Sequence[Found]) -> Section:
     for run in runs:
-        gigabytes = run["steps"]["load"].get("gigabytes", [])
-        if len(gigabytes) <= 2 or run["system"] == "etcd":
-            continue
-        ratio = gigabytes[0]["seconds"] / gigabytes[-1]["seconds"]
-        shown = _marked(f"{ratio:.2f}", ratio < figures.LAST_GIGABYTE_RATIO_MIN)
-        yield (
-            f"In the run *{_title(run)}*, the last gigabyte loaded at {shown} times the rate of "
-            f"the first. The target is at least {figures.LAST_GIGABYTE_RATIO_MIN}.\n"
-        )
+        ratio = figures.last_gigabyte_ratio(run["steps"]["load"])
+        if ratio is not None and run["system"] != "etcd":
+            yield (
+                f"In the run *{_title(run)}*, the last gigabyte loaded at {ratio:.2f} times the "
+                "rate of the first.\n"
+            )
 
 
 def _operation_cell(run: Found, name: str) -> str:
@@ -200,16 +181,10 @@ def _operation_cell(run: Found, name: str) -> str:
     if "error" in step:
         return "**failed**"
     if name == "idle":
-        ratio = step["disk_ratio"]
-        figure = _marked(f"{ratio:.2f} times the live data", ratio > figures.DISK_RATIO_MAX)
+        figure = f"{step['disk_ratio']:.2f} times the live data"
     else:
         figure = f"{step['seconds'] * 1000 / run['megabytes']:,.0f}"
-    longest_call, *effects = _effects(run, step)
-    missed = [
-        f"{title}: {effect}"
-        for title, effect in zip(("failures", "elections", "MB of memory"), effects, strict=True)
-        if effect.startswith("**")
-    ]
-    if name in ("restart", "replace") and step["snapshots"] > 1:
-        missed.append(f"**{step['snapshots']} snapshots**")
-    return ", ".join([f"{figure} ({longest_call})", *missed])
+    longest_call, failures, elections, _ = _effects(step)
+    counts = {"failures": failures, "elections": elections}
+    notable = [f"{title}: {count}" for title, count in counts.items() if count != "0"]
+    return ", ".join([f"{figure} ({longest_call})", *notable])

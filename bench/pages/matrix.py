@@ -87,7 +87,7 @@ def _jobs(jobs: Sequence[Job], runs: Sequence[Found]) -> Section:
 
 
 def conclusions(runs: Sequence[Found]) -> Section:
-    """Yield the geometric means, the best and worst jobs, and the costs that grow."""
+    """Yield the geometric means, and the best and worst jobs."""
     if not (compared := [run for run in runs if summary.ranked(run)]):
         return
     yield _means(compared)
@@ -95,7 +95,6 @@ def conclusions(runs: Sequence[Found]) -> Section:
     yield f"These are the best and the worst jobs with {_size(main[0])}:\n"
     lines = [(_title(run), _faster(run), *_extremes(run, EXTREMES)) for run in main]
     yield table(("Store", "Faster in", "Best ratios", "Worst ratios"), lines, left=4)
-    yield from _growth(runs)
 
 
 def readme(found: Found) -> Section:
@@ -136,7 +135,7 @@ def _means(runs: Sequence[Found]) -> str:
     )
 
 
-def _growth(runs: Sequence[Found]) -> Section:
+def growing_costs(runs: Sequence[Found]) -> Section:
     if len({(run["store"], run["value_bytes"]) for run in runs}) == len(runs):
         return  # No store was measured with two numbers of keys.
     lines: dict[tuple[str, str, str], list[str]] = defaultdict(list)

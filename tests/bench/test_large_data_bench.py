@@ -34,13 +34,14 @@ def own_ports(monkeypatch):
 
 @pytest.mark.timeout(300)
 def test_every_step_runs_on_a_cluster_and_an_election_is_noticed():
-    options = parse(SMALL)
+    options = parse([*SMALL, "--tls"])
     with deployed("shardkv", 4000, Build.of(Path(sys.prefix)), options) as deployment:
         steps = dict(Experiment(deployment, options).run(STEPS["shardkv"]))
 
         assert {name: step["error"] for name, step in steps.items() if "error" in step} == {}
         assert steps["load"]["stored_bytes"] == steps["overwrite 1"]["stored_bytes"] == 2_000_000
         assert (steps["delete"]["bytes"], steps["read"]["bytes"]) == (500_000, 1_500_000)
+        assert (steps["expire"]["bytes"], steps["restore"]["bytes"]) == (200_000, 1_500_000)
         assert all(
             steps[name]["stored_bytes"] and steps[name]["calls"] for name in STEPS_WITH_WRITES
         )

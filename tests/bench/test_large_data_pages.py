@@ -30,26 +30,29 @@ def test_a_load_is_compared_only_with_the_same_load_of_etcd():
     etcd = run_of("etcd", load=step(seconds=90.0, memory_mb=3700.0))
 
     assert "| load | 20.0 | 0.90 | 2.5 | 0.20 | 0 | 0 | 130 |" in page(run_of(), etcd)
-    assert "| **" not in page(run_of(), etcd)
     assert "0.90" not in page(run_of(megabytes=1000), etcd)
 
 
 @pytest.mark.parametrize(
-    ("name", "changes", "cell"),
+    ("changes", "target"),
     [
-        ("load", {"seconds": 200.0}, "0.50"),
-        ("load", {"written_bytes": {"n1": 7e9}}, "3.5"),
-        ("load", {"gigabytes": [{"seconds": s, "memory_mb": 1} for s in (1, 2, 4)]}, "0.25"),
-        ("overwrite 1", {"longest_call_seconds": 1.5}, "1.50"),
-        ("backup", {"failed_calls": {"Timeout": 2}, "failed_batches": {"Timeout": 1}}, "3"),
-        ("add", {"elections": 2, "planned_transfers": 1}, "2 (1 planned)"),
-        ("export", {"memory_mb": 251.0}, "251"),
-        ("idle", {"disk_ratio": 2.5}, "2.50 times the live data"),
-        ("restart", {"snapshots": 2}, "2 snapshots"),
+        ({"gigabytes": [{"seconds": s, "memory_mb": 1} for s in (1, 2, 4)]}, "a steady load"),
+        ({"longest_call_seconds": 1.5}, "no call over 1 s"),
+        ({"failed_batches": {"Timeout": 1}}, "no failure"),
+        ({"elections": 2, "planned_transfers": 1}, "no unplanned election"),
+        ({"memory_mb": 251.0}, "at most 250 MB of memory"),
+        ({"initial_disk_ratio": 3, "disk_ratio": 2.5}, "at most 2 times the data"),
     ],
 )
-def test_a_missed_target_is_bold(name, changes, cell):
-    assert f"**{cell}**" in page(run_of(**{name: step(**changes)}), run_of("etcd"))
+def test_the_terminal_names_a_missed_target(changes, target):
+    assert "MISSED" not in describe("load", step())
+    assert describe("load", step(**changes)).partition("MISSED TARGET: ")[2] == target
+
+
+def test_the_page_shows_the_failures_and_elections_of_an_operation():
+    added = step(failed_calls={"Timeout": 3}, elections=2, planned_transfers=1)
+
+    assert "50 (0.20), failures: 3, elections: 1" in page(run_of(add=added))
 
 
 def test_the_sizing_table_divides_by_the_size_of_each_run():
