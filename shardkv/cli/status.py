@@ -539,7 +539,7 @@ class StatusView:
         failing = {one.group for one in self.findings if one.kind in UNAVAILABLE}
         # A group that lacks some of its shards still serves the others.
         incomplete = unserved_shards(found.config, found.seen) if found.config else {}
-        served = shards_served(found.seen, failing.difference(incomplete))
+        served = shards_served(found.config, found.seen, failing.difference(incomplete))
         return len(served), max((node.nshards for node in self.nodes), default=0)
 
     def _node_table(self) -> Table:

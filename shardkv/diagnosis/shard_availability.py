@@ -38,13 +38,17 @@ READ_SECONDS: Final = 2.0
 """The timeout of a test read: a round trip to the leader, and one from there to a quorum."""
 
 
-def shards_served(seen: Statuses, excluded: Collection[int | None] = ()) -> frozenset[int]:
+def shards_served(
+    config: ShardConfig | None, seen: Statuses, excluded: Collection[int | None] = ()
+) -> frozenset[int]:
     """Return the shards that the leader of some group, other than `excluded`, reports as served.
 
-    A group that has left the configuration serves its shards until they have migrated.
+    The source of a migration serves a shard, but clients reach it only through the new owner.
     """
     leaders = [group for _, group in leaders_of(seen) if group.gid not in excluded]
-    return frozenset(s.shard for group in leaders for s in group.shards if s.phase in SERVED)
+    held = frozenset(s.shard for group in leaders for s in group.shards if s.phase in SERVED)
+    owners = enumerate(config.shards if config else ())
+    return held.difference(shard for shard, gid in owners if leader_of(gid, seen) is None)
 
 
 def unserved_shards(config: ShardConfig, seen: Statuses) -> Mapping[int, Sequence[int]]:
@@ -52,7 +56,7 @@ def unserved_shards(config: ShardConfig, seen: Statuses) -> Mapping[int, Sequenc
 
     A group without a leader serves nothing, and `quorum_loss.py` explains why.
     """
-    served = shards_served(seen)
+    served = shards_served(config, seen)
     found: dict[int, list[int]] = {}
     for shard, gid in enumerate(config.shards):
         if gid != NO_GROUP and shard not in served and leader_of(gid, seen) is not None:

@@ -9,7 +9,7 @@ from raft.types import GroupId, GroupUuid
 from shardctrler.types import ConfigNumber, GroupInfo, ShardConfig
 from shardkv.common.routing import SlotRouting
 from shardkv.common.types import ABSENT, Answer, Code
-from shardkv.diagnosis.shard_availability import describe_unserved, unserved_shards
+from shardkv.diagnosis.shard_availability import describe_unserved, shards_served, unserved_shards
 from shardkv.protocol.admin import NodeStatus, ReplicaStatus, ShardStatus, Statuses
 from shardkv.protocol.kv import KV, FailureReason, Reply, Status, decode_frame, encode_reply
 
@@ -60,6 +60,13 @@ WELL: Statuses = {"n1": led(1, s0="serving", s1="serving"), "n2": led(2, s3="ser
 )
 def test_unserved_shards_are_detected(seen: Statuses, missing: dict[int, list[int]]) -> None:
     assert unserved_shards(CONFIG, seen) == missing
+
+
+def test_a_shard_is_not_served_while_it_moves_to_a_group_without_a_leader() -> None:
+    source = led(2, s1="serving", s3="serving")
+
+    assert shards_served(CONFIG, {"n1": led(1), "n2": source}) == {1, 3}
+    assert shards_served(CONFIG, {"n1": None, "n2": source}) == {3}
 
 
 @pytest.mark.parametrize(
