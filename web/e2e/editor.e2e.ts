@@ -428,5 +428,7 @@ describe('a file', () => {
     await remove('reports/june.txt')
     await button('Download').click()
     await seen('Download failed: the file has expired or was deleted.')
+    await button('Dismiss').click()
+    await page.getByText('Download failed').waitFor({ state: 'detached' })
   })
 })

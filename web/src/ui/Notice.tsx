@@ -1,6 +1,8 @@
 // A short message in a corner of the window, for the result of an action whose dialog or panel has closed.
+// A failure stays until the user dismisses it.
 
 import { useSyncExternalStore } from 'react'
+import { Button } from 'react-aria-components'
 import { cell } from './cell'
 import { Mark } from './parts'
 
@@ -14,7 +16,7 @@ let timer: number | undefined
 export function notify(message: Message): void {
   notice.set(message)
   clearTimeout(timer)
-  timer = window.setTimeout(dismissNotice, SHOWN_MS)
+  if (message.tone === 'good') timer = window.setTimeout(dismissNotice, SHOWN_MS)
 }
 
 export function dismissNotice(): void {
@@ -28,6 +30,11 @@ export function Notice() {
       {message !== null && (
         <span className="done-words">
           <Mark tone={message.tone} /> {message.words}
+          {message.tone !== 'good' && (
+            <Button className="button" onPress={dismissNotice}>
+              Dismiss
+            </Button>
+          )}
         </span>
       )}
     </div>
