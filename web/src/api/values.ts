@@ -1,7 +1,7 @@
 // Reads and writes one key.
 //
-// No write has an idempotency key, which a write to a unique index cannot take. A write is either conditional on a
-// version, so that a retry cannot apply it twice, or stores a whole value, so that a retry changes nothing.
+// No write needs an idempotency key. Each stores a whole value or deletes it, and by default it is conditional on a
+// version, so that a retry cannot apply it twice.
 
 import { ask, Refused } from './http'
 import { type FileInfo, stat } from './files'
