@@ -392,9 +392,7 @@ def run[R](work: Coroutine[Any, Any, R], *, write: bool = False) -> R:
     if write:
         output.defer_output_errors()
     try:
-        with asyncio.Runner() as runner:
-            runner.get_loop().set_exception_handler(_log_unless_late_grpc_event)
-            return runner.run(work)
+        return _run_in_new_loop(work)
     except KeyboardInterrupt:
         if not write:
             raise Interrupted from None
@@ -402,6 +400,12 @@ def run[R](work: Coroutine[Any, Any, R], *, write: bool = False) -> R:
             "interrupted; the outcome is unknown: the write may have been applied or may "
             "still be applied"
         ) from None
+
+
+def _run_in_new_loop[R](work: Coroutine[Any, Any, R]) -> R:
+    with asyncio.Runner() as runner:
+        runner.get_loop().set_exception_handler(_log_unless_late_grpc_event)
+        return runner.run(work)
 
 
 def is_late_grpc_event(context: dict[str, Any]) -> bool:
