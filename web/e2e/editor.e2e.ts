@@ -158,7 +158,7 @@ describe('an action submits what the screen shows, once', () => {
     await edit('lost', 'one')
     await page.route('**/kv/*', async (route) => {
       if (route.request().method() !== 'PUT') return route.continue()
-      await put('lost', route.request().postData()!)
+      await put('lost', 'one!') // as if the node had received the request
       await route.abort()
     })
     await page.getByLabel('Append').fill('!')
