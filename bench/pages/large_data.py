@@ -68,6 +68,7 @@ def large_data(found: Found) -> Section:
         [
             (name, text, *(_operation_cell(run, name) for run in operated))
             for name, text in STEP_TEXTS.items()
+            if any(name in run["steps"] for run in operated)
         ],
         left=2,
     )
