@@ -71,12 +71,12 @@ class IndexSuspender:
         from shardkv.records.indexes.builds import PrefixIndexes
 
         client, nshards = internals_of(self._store()), self._server.machine.nshards
+        reports = {
+            shard: BatchWrite(Op.PUT, report_key(shard, nshards), encode_report(start))
+            for shard, start in epochs.items()
+        }
         rows = list_rows(client, CATALOG, REQUEST_SECONDS, values=False)
         for prefix in sorted(filter(None, {prefix_of(row.key) async for row in rows})):
-            for index in await PrefixIndexes(client, prefix, REQUEST_SECONDS).suspend(epochs):
+            for index in await PrefixIndexes(client, prefix, REQUEST_SECONDS).suspend(reports):
                 log.warning("%s", suspension_notice(index))
-        reports = [
-            BatchWrite(Op.PUT, report_key(shard, nshards), encode_report(start))
-            for shard, start in epochs.items()
-        ]
-        await transact_with_indexes(client, (), reports, REQUEST_SECONDS)
+        await transact_with_indexes(client, (), [*reports.values()], REQUEST_SECONDS)

@@ -19,6 +19,7 @@ from shardkv.client.indexes.guards import guard_of
 from shardkv.client.txn import coordinator
 from shardkv.common.routing import SlotRouting
 from shardkv.errors import SessionError
+from shardkv.group.statemachine.epochs import CLOCK_MICROSECONDS_MIN
 from shardkv.node.index_suspension import IndexSuspender
 from shardkv.records.indexes import duplicates
 from shardkv.records.indexes.reports import measure_indexes
@@ -161,9 +162,16 @@ async def test_the_emptied_shards_of_an_abandoned_group_accept_no_duplicate(heir
 
 
 @pytest.mark.smoke
+@pytest.mark.parametrize("is_restarted", [False, True], ids=["first run", "restarted"])
 @in_virtual_time
-async def test_a_recovery_that_loses_fingerprints_admits_no_duplicate():
-    scene = await start()
+async def test_a_recovery_that_loses_fingerprints_admits_no_duplicate(is_restarted):
+    scene = await start(is_indexed=False)
+    if is_restarted:  # The catalogs then get versions above the start of any epoch.
+        scene.world.lose(*(nodes := scene.world.replicas(G1)))
+        for node in nodes:
+            await node.start()
+        assert await scene.users.put(await scene.key_in(G1), {"email": 1}) > CLOCK_MICROSECONDS_MIN
+    await scene.users.create_index("email", unique=True)
     email = await scene.email_guarded_by(G1)
     await scene.leave_a_follower_behind()
     await scene.fill(G2, [email])

@@ -277,17 +277,17 @@ class PrefixIndexes:
         with prioritized(BULK):
             await verify_records(self._client, schema, index, fields, self._timeout)
 
-    async def suspend(self, epochs: Mapping[ShardId, int]) -> list[Index]:
-        """Suspend the unique indexes if a shard's copy is older than its epoch, and return them.
+    async def suspend(self, reports: Mapping[ShardId, BatchWrite]) -> list[Index]:
+        """Suspend the unique indexes unless the shards have reported their losses, and return them.
 
         See L4 in `shardkv/group/server/admission/lost_writes.py`.
         """
         keys = await catalog_keys(self._client, self._prefix, self._timeout)
+        lost = [report for shard, report in reports.items() if shard in keys]
         while True:
             copies = await self._read_copies(waits_for_losses=False)
             unique = [each for each in copies.indexes if each.is_unique]
-            lost = [shard for shard in epochs if shard in keys]
-            if not unique or all(copies.versions[keys[shard]] > epochs[shard] for shard in lost):
+            if not unique or await self._are_stored(lost):
                 return []
             others = [each for each in copies.indexes if not each.is_unique]
             restarted = [
@@ -296,6 +296,12 @@ class PrefixIndexes:
             ]
             if await self._replace(copies, [*others, *restarted]):
                 return unique
+
+    async def _are_stored(self, writes: Sequence[BatchWrite]) -> bool:
+        for write in writes:
+            if (await self._client.read_row(write.key, self._timeout)).value != write.value:
+                return False
+        return True
 
     async def finish_build(self, id_: bytes) -> bool:
         """Make an index ready without a model. Return False if a record does not fit it.

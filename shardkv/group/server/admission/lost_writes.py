@@ -11,8 +11,9 @@ other shards can. The labels U1 to U9 refer to `shardkv/client/indexes/unique.py
 - **L3.** Nor does it list the catalogs of a prefix, so `create_index` cannot find an index ready
   that is about to be suspended.
 - **L4.** The leader suspends every unique index that the shard can have, in all shards, and only
-  then reports the loss (`shardkv/node/index_suspension.py`). Both steps can be repeated. By L2, a
-  catalog that the shard has stored in its new epoch needs no suspension.
+  then reports the loss (`shardkv/node/index_suspension.py`). Both steps can be repeated. A former
+  leader looks for the report after it has read the catalogs, so it spares a rebuilt index. Versions
+  follow the clock, and cannot tell whether a catalog was written before the loss.
 - **L5.** A suspended index rejects every new value (U1), and has a new ID, so a write that was
   verified earlier is rejected too. No rebuild ever stops enforcing it (`builds.py`).
 - **L6.** Meanwhile, the other shards may still accept values, by guards that are complete (U9) and
