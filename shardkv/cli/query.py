@@ -18,7 +18,7 @@ from shardkv.common.limits import INTEGER_MAX, PAGE_ROWS_MAX, VALUE_BYTES_MAX
 from shardkv.errors import InvalidArgument
 from shardkv.records.lookups import Lookup
 from shardkv.records.tables import COLUMNS_MAX, Table, TableRow, to_json
-from shardkv.transfer.formats.csv_escapes import escape_row
+from shardkv.transfer.formats.csv_escapes import escape_row, listed_name
 from shardkv.util.text import quoted, shown
 
 if TYPE_CHECKING:
@@ -123,7 +123,7 @@ async def _print_csv(table: Table, pages: Pages) -> None:
         for row in rows:
             cells = _escaped(row.key, row.cells(columns, null=None))
             escaped = [name for name, cell in zip(header, cells, strict=True) if cell[1]]
-            writer.writerow([*[text for text, _ in cells], " ".join(escaped)])
+            writer.writerow([*[text for text, _ in cells], " ".join(map(listed_name, escaped))])
 
 
 def _escaped(key: bytes, cells: Sequence[str | None]) -> list[tuple[str, bool]]:

@@ -27,6 +27,7 @@ _NUMBER: Final = re.compile(rb"[-+](?:[0-9]++(?:\.[0-9]*+)?|\.[0-9]++)(?:[eE][-+
 _INERT: Final = re.compile(rb"[^()|!\[]*+")
 """Text that can neither call a function nor refer to another document or program."""
 _CONTROL: Final = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f]")
+_LISTED_NAME: Final = re.compile(r'"(?:[^"]|"")*+"|\S+')
 is_harmless: Final = re.compile(rb'(?![- "+=@])[ -:<-~]*+').fullmatch
 """Matches most cells that need no escape: printable ASCII in which no formula can start."""
 
@@ -72,14 +73,17 @@ def unescape(cell: str) -> bytes:
 
 def unescape_cells(cells: dict[str, str]) -> tuple[dict[str, str], list[str]]:
     """Restore the cells that a row's last one names. Return the row, and those names."""
-    listed, names = f" {cells.popitem()[1]} ", []
-    # A name may contain another one, as `home phone` does, so the longer one is taken first.
-    for name in sorted([each for each in cells if f" {each} " in listed], key=len, reverse=True):
-        if f" {name} " in listed:
-            listed = listed.replace(f" {name} ", " \0 ", 1)
-            cells[name] = unescape(cells[name]).decode()
-            names.append(_heading(name))
-    return {_heading(name): cell for name, cell in cells.items()}, names
+    listed = _LISTED_NAME.findall(cells.popitem()[1])
+    names = [name for name in cells if listed and listed_name(name) in listed]
+    for name in names:
+        cells[name] = unescape(cells[name]).decode()
+    return {_heading(name): cell for name, cell in cells.items()}, [*map(_heading, names)]
+
+
+def listed_name(name: str) -> str:
+    """Return a heading as the `escaped` column names it, in quotes unless it is a single word."""
+    is_word = name.split() == [name] and '"' not in name
+    return name if is_word else '"' + name.replace('"', '""') + '"'
 
 
 def _heading(name: str) -> str:

@@ -114,6 +114,8 @@ def test_a_view_imports_the_output_unchanged(cli, kind, tmp_path):
 
 def test_a_view_imports_columns_whose_names_are_escaped_or_contain_each_other(cli, tmp_path):
     records = {"a": {"@type": "@person", "home phone": "+49 1", "phone": "'x", "'quoted": "y"}}
+    records["b"] = {"a": "=1", "b": "=2", "a b": "'3", 'x"y': "'4", "": "=5"}
+    records["c"] = {"a": "'1", "b": "'2", "a b": "=3", 'x"y': "=4", "": "'5"}
     view = cli.kv.view("contact/")
     cli.wait(view.put_many(records))
     path = tmp_path / "out.csv"
@@ -122,7 +124,8 @@ def test_a_view_imports_columns_whose_names_are_escaped_or_contain_each_other(cl
 
     cli.wait(view.import_file(path, key="key"))
 
-    assert dict(cli.wait(view.list_page()).items) == records
+    imported = dict(cli.wait(view.list_page()).items)
+    assert {key: {name: imported[key][name] for name in records[key]} for key in records} == records
 
 
 def test_a_misspelled_column_and_an_empty_result_are_reported(cli):
