@@ -15,6 +15,7 @@ from typing import Any, Final
 
 from shardctrler.commands import Change, Leave, Move
 from shardctrler.errors import ConfigChanged
+from shardctrler.errors import Unavailable as ControllerUnavailable
 from shardctrler.types import View
 from shardkv.cluster.admin import configuration
 from shardkv.cluster.admin.bootstrap import Complete, GroupSpec, Wait
@@ -23,7 +24,6 @@ from shardkv.cluster.admin.configuration import (
     GID_MAX,
     NODES_PER_GROUP_MAX,
     GroupExistsElsewhere,
-    TooFewReplicas,
     UnknownNode,
 )
 from shardkv.cluster.admin.operator import MembersRefused
@@ -114,11 +114,15 @@ def _action(
             return json_reply(await act(node, given))
         except (ConfigError, UnknownNode, GroupExistsElsewhere) as error:
             raise BadRequest(str(error)) from None
-        except (MembersRefused, TooFewReplicas) as error:
+        except MembersRefused as error:
             # The web UI has its own controls, so it gets no advice about commands and flags.
             is_page = PAGE_HEADER in request.headers.by_name
-            detail = getattr(error, "reason", error) if is_page else error
-            raise Problem(409, "change-refused", str(detail)) from None
+            raise Problem(409, "change-refused", error.reason if is_page else str(error)) from None
+        except ControllerUnavailable as error:
+            log.warning("operator action %s failed: %s", act.__name__, error)
+            raise ControllerUnavailable(
+                "the controller did not respond in time; check that a majority of its nodes are up"
+            ) from None
         except Unfinished as error:  # Unlike after a 503, some steps may have been applied.
             raise Problem(504, "outcome-unknown", str(error)) from None
 

@@ -610,7 +610,7 @@ ADMINISTRATION: list[tuple[list[str], int, str]] = [
     (
         ["join", "3=n1"],
         1,
-        "with only 1 replica, losing that disk loses the group's data. Specify 3 nodes",
+        "with only 1 replica, losing that disk loses the group's data; specify 3 nodes",
     ),
     (["remove-replica", "1", "n1"], 1, "group 1 would be under-replicated: with only 2 replicas"),
     (["join", "3=" + ",".join(["n1"] * 10)], 2, "group 3: "),

@@ -385,7 +385,7 @@ def test_a_node_joins_with_a_group_and_the_first_group_leaves(
                         "127.0.0.1:9999", "--join", cluster.endpoints[0])  # fmt: skip
     assert (taken.status, "node n4 is already running" in taken.err) == (1, True)
 
-    assert "Specify 3 nodes" in refusal(cluster, "ctl", "join", "3=n4,n1")
+    assert "specify 3 nodes" in refusal(cluster, "ctl", "join", "3=n4,n1")
     assert ask(cluster, "ctl", "join", "3=n4,n1", "--few-copies") == b"config 2\n"
     assert ask(cluster, "ctl", "leave", "1") == b"config 3\n"
     assert ask(cluster, "ctl", "leave", "1") == b"config 3\n", "a retry after a lost response"

@@ -58,14 +58,13 @@ class GroupExistsElsewhere(ShardKVError):
         )
 
 
-class TooFewReplicas(ShardKVError):
+class TooFewReplicas(MembersRefused):
     """A group would have fewer voters than the nodes allow, and `few_copies` was not set."""
 
     def __init__(self, gid: int, risk: str) -> None:
-        self.reason = f"group {gid} would be under-replicated: {risk}"
         super().__init__(
-            f"{self.reason}. Specify {SAFE_REPLICAS} nodes, or "
-            'pass --few-copies (over HTTP, "few_copies": true)'
+            f"group {gid} would be under-replicated: {risk}",
+            f'specify {SAFE_REPLICAS} nodes, or pass --few-copies (over HTTP, "few_copies": true)',
         )
 
 

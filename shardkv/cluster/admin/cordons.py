@@ -17,9 +17,9 @@ class NodeCordoned(MembersRefused):
     """A node that is cordoned, draining or drained was named as a target."""
 
     def __init__(self, node: str, state: NodeState) -> None:
-        self.reason = f"node {node} is {state.label} and does not accept new replicas or leadership"
         super().__init__(
-            f"{self.reason}; choose another node, or run `shardkv ctl uncordon {node}` first"
+            f"node {node} is {state.label} and does not accept new replicas or leadership",
+            f"choose another node, or run `shardkv ctl uncordon {node}` first",
         )
 
 

@@ -60,7 +60,15 @@ AnyStep = BootstrapStep | ReplicaMoveStep
 
 
 class MembersRefused(ShardKVError):
-    """A membership change was rejected, and the rejected step had no effect."""
+    """A membership change was rejected, and the rejected step had no effect.
+
+    Attributes:
+        reason: The message without its advice about commands and flags.
+    """
+
+    def __init__(self, reason: str, advice: str = "") -> None:
+        super().__init__(f"{reason}; {advice}" if advice else reason)
+        self.reason = reason
 
 
 class ChangeAborted(MembersRefused):

@@ -94,6 +94,21 @@ def test_shards_may_leave_a_group_without_a_leader_but_not_enter_it(tmp_path: Pa
     with_world(tmp_path, scenario, fronts=3)
 
 
+@pytest.mark.slow
+def test_an_action_without_a_controller_quorum_names_the_controller(tmp_path: Path) -> None:
+    async def scenario(world: World) -> None:
+        for name in ("n2", "n3"):
+            world.cluster.nodes[name].kill()
+        await asyncio.sleep(3)
+
+        answer = await preview(world.http, "transfer", gid=1, node="n1")
+
+        assert (answer.status, answer.problem) == (503, "unavailable")
+        assert "majority" in answer.json()["detail"] and "attempt" not in answer.json()["detail"]
+
+    with_world(tmp_path, scenario, fronts=3)
+
+
 def test_whoami_says_whether_the_node_accepts_actions_from_the_client(tmp_path: Path) -> None:
     async def scenario(world: World) -> None:
         far = HttpClient(world.fronts[0].front.app, peer="10.0.0.7")
