@@ -75,9 +75,9 @@ class ClusterSettings(NamedTuple):
     states_migrated: bool | None = None
     """Whether an empty node without a record is known not to have been drained."""
     last_backup: int | None = None
-    """When the last backup or point succeeded, in seconds since the epoch."""
+    """When the last backup succeeded, in seconds since the epoch."""
     last_point: int | None = None
-    """Likewise, but counting only the points of continuous backups."""
+    """Likewise, but for the points of continuous backups."""
     recoveries: int | None = None
     """The number of the controller's last recovery that is known to be complete."""
 

@@ -48,7 +48,7 @@ def last_backup_time(directory: Directory) -> int:
 
 
 def last_point_time(directory: Directory) -> int:
-    """Like `last_backup_time`, but count only the points of continuous backups."""
+    """Like `last_backup_time`, but for the points of continuous backups."""
     return directory.settings.last_point or 0
 
 
@@ -56,10 +56,11 @@ def record_backup_command(view: View, seconds: int, *, is_point: bool = False) -
     """Return the command that records the time of a backup.
 
     An earlier time replaces a later one. Otherwise a single reading of a wrong clock could hide
-    missing backups for years.
+    missing backups for years. A point does not count as a backup, or it would hide a failing job.
     """
-    times = ClusterSettings(last_backup=seconds, last_point=seconds if is_point else None)
-    return settings_command(view, times)
+    if is_point:
+        return settings_command(view, ClusterSettings(last_point=seconds))
+    return settings_command(view, ClusterSettings(last_backup=seconds))
 
 
 def replication_factors_in(directory: Directory) -> ReplicationFactors:

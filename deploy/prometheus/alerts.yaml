@@ -135,7 +135,9 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "the TLS certificate or CA certificate of {{ $labels.instance }} expires within 14 days"
-      # The threshold of 26 hours suits daily backups that take up to two hours.
+      # The threshold of 26 hours suits daily backups that take up to two hours. Continuous
+      # backups do not count. If you run no others, use shardkv_last_backup_point_timestamp_seconds
+      # here and in ShardkvNoBackup.
       - alert: ShardkvBackupOld
         expr: time() - max by (job) (shardkv_last_backup_timestamp_seconds != 0) > 93600
         for: 5m
@@ -157,7 +159,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "the cluster has never been backed up"
+          summary: "the cluster has never had a backup, other than a continuous one"
       - alert: ShardkvRightsOld
         expr: (shardkv_access_age_seconds and shardkv_access_version != 0) > 30
         for: 1m

@@ -428,7 +428,7 @@ tests:
         alertname: ShardkvNoBackup
         exp_alerts:
           - exp_labels: {severity: warning, job: old}
-            exp_annotations: {summary: "the cluster has never been backed up"}
+            exp_annotations: {summary: "the cluster has never had a backup, other than a continuous one"}
 
   - name: the HTTP error ratio counts server errors but not client errors
     interval: 1m

@@ -194,7 +194,7 @@ def _running_metrics(node: RunningNode, status: NodeStatus) -> Iterator[Family]:
         yield gauge(
             "shardkv_last_backup_timestamp_seconds",
             "Time at which the cluster's last successful backup finished, in seconds "
-            "since the epoch; 0 if none is recorded.",
+            "since the epoch; 0 if none is recorded. Continuous backups do not count.",
             last_backup_time(node.view.directory),
         )
         yield gauge(

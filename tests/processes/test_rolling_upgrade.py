@@ -181,7 +181,8 @@ class RollingUpgrade:
         wait_for(lambda: any(one.time > now for one in self.history.points), "a point", pause=0.2)
 
     def backup_times(self) -> list[float]:
-        return [metric(at, "shardkv_last_backup_timestamp_seconds") for at in self.http.values()]
+        name = "shardkv_last_backup_point_timestamp_seconds"
+        return [metric(at, name) for at in self.http.values()]
 
     def check(self) -> None:
         """Check that every worker completes whole rounds, and what both command lines report."""

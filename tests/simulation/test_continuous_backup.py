@@ -668,7 +668,8 @@ async def test_a_durable_point_is_recorded_for_monitoring(scene, history, patch)
         await history.next_point()
 
     directory = (await scene.controller.newest()).directory
-    assert last_point_time(directory) == last_backup_time(directory) > history.now() - 5
+    assert last_point_time(directory) > history.now() - 5
+    assert last_backup_time(directory) == 0, "a point must not hide a failing daily backup"
 
 
 @pytest.mark.release

@@ -12,8 +12,10 @@ from tests.support.controllers import ControllerWorld
 NOW = 1_800_000_000
 
 
-@pytest.mark.parametrize(("method", "point"), [("backup.done", None), ("backup.point_done", NOW)])
-def test_an_empty_request_records_the_time(method: str, point: int | None) -> None:
+@pytest.mark.parametrize(
+    ("method", "times"), [("backup.done", (NOW, None)), ("backup.point_done", (None, NOW))]
+)
+def test_an_empty_request_records_the_time(method: str, times: tuple) -> None:
     async def main() -> None:
         world = ControllerWorld(1)
         await world.start()
@@ -24,6 +26,6 @@ def test_an_empty_request_records_the_time(method: str, point: int | None) -> No
         await command.call(Address("node"), method, admin.encode(admin.Empty()), timeout=10)
 
         settings = (await controller.newest()).directory.settings
-        assert (settings.last_backup, settings.last_point) == (NOW, point)
+        assert (settings.last_backup, settings.last_point) == times
 
     run(main())

@@ -15,7 +15,7 @@ from labrpc.errors import RpcError
 from raft.host.background import cancel_and_wait
 from raft.types import GroupId
 from shardctrler.errors import ShardCtrlerError
-from shardctrler.settings import last_backup_time
+from shardctrler.settings import last_backup_time, last_point_time
 from shardkv.cluster.backup.cluster import Survey, TryAgain
 from shardkv.cluster.backup.completion import report_completion
 from shardkv.cluster.backup.create import BackupFailed
@@ -325,7 +325,8 @@ class Follower:
     async def _prune(self, failure: str = "") -> None:
         lines: list[str] | None = []
         if self._keep_seconds is not None:
-            nodes_time = last_backup_time(self._survey.view.directory)
+            directory = self._survey.view.directory
+            nodes_time = max(last_backup_time(directory), last_point_time(directory))
             window = (self._env.wall_clock(), self._keep_seconds, nodes_time)
             active = {writer.name for writer in self._writers}
             lines = await self._scan("prune", pruning.prune, active, *window)
