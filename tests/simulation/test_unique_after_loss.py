@@ -318,6 +318,21 @@ async def test_a_rebuild_that_dies_after_any_step_admits_no_duplicate():
 
 
 @in_virtual_time
+async def test_a_late_repetition_of_the_suspension_spares_the_rebuilt_index(monkeypatch):
+    calls, suspend = [], IndexSuspender._suspend
+    monkeypatch.setattr(IndexSuspender, "_suspend", lambda *a: calls.append(a) or suspend(*a))
+    scene = await start()
+    await scene.lose_the_group()
+    await scene.abandon()
+    await scene.assert_suspended()
+    await scene.assert_rebuilds()
+
+    await suspend(*calls[0])
+
+    assert await scene.users.indexes() == [(("email",), True, "ready")]
+
+
+@in_virtual_time
 async def test_a_suspended_index_admits_writes_without_a_new_value():
     scene = await start()
     kept, cleared, deleted = await scene.fill(G2, range(3))
