@@ -522,6 +522,45 @@ def test_files_are_read_through_the_caches_of_fsspec(
             assert file.read(50) == data[700_000:700_050]
 
 
+@pytest.fixture(params=["filecache", "simplecache"])
+def cached(request: pytest.FixtureRequest, fs, options: dict[str, str], tmp_path: Path):
+    """Return a function that calls `fsspec.open` or a relative on `f` through a local cache."""
+    more = {request.param: {"cache_storage": os.fspath(tmp_path)}, "shardkv": options}
+    return lambda opener, mode: opener(f"{request.param}::shardkv://f", mode, **more)
+
+
+def open_list(url, mode, **options):
+    return fsspec.open_files([url], mode, **options)
+
+
+@pytest.mark.parametrize(
+    ("opener", "mode"),
+    [(fsspec.open, "wb"), (fsspec.open, "w"), (fsspec.open, "ab"), (open_list, "wb")],
+)
+def test_exception_discards_a_write_through_a_cache(fs, cached, opener, mode):
+    fs.pipe_file("f", b"old")
+
+    with pytest.raises(KeyError), cached(opener, mode) as opened:
+        file = opened[0] if isinstance(opened, list) else opened
+        write_to(file, "half")
+        raise KeyError
+
+    with cached(fsspec.open, "rb") as file:
+        assert file.read() == fs.cat_file("f") == b"old"
+
+
+def test_an_except_block_can_write_a_whole_file_through_a_cache(fs, cached):
+    fs.pipe_file("f", b"old")
+
+    try:
+        raise KeyError
+    except KeyError:
+        with cached(fsspec.open, "wb") as file:
+            file.write(b"whole")
+
+    assert fs.cat_file("f") == b"whole"
+
+
 @pytest.mark.slow
 def test_a_directory_is_shown_once_whatever_its_keys_are(tmp_path: Path) -> None:
     fs = ShardKVFileSystem(path=os.fspath(tmp_path / "store"), skip_instance_cache=True)
