@@ -71,9 +71,9 @@ class Query[V](BaseQuery[V]):
     def count(self, *, timeout: float | None = None) -> int:
         """Return the number of matching records.
 
-        The servers count them in the index, unless the query has a filter or is in a transaction. A
-        record whose indexed fields change meanwhile may then be counted under its old values, its
-        new values, both or neither.
+        The client reads them if the query has a filter or is in a transaction, or if the model has
+        validators. Otherwise the servers count them in the index, and a record whose indexed fields
+        change meanwhile may be counted under its old values, its new values, both or neither.
         """
         return run_inline(self._count, timeout)
 
@@ -91,9 +91,9 @@ class Query[V](BaseQuery[V]):
     ) -> list[tuple[str, V]]:
         """Replace the first matching records with `function(record)`, and return the new ones.
 
-        Each record is replaced atomically and keeps its TTL. If the new record no longer matches,
-        no other caller claims it too. A record that another client writes first is skipped. While
-        that happens, each caller picks among the first few matches, so the order is approximate.
+        Each record is replaced atomically and keeps its TTL. The new record must no longer match,
+        so no other caller claims it too. A record that another client writes first is skipped.
+        While that happens, callers pick among the first few matches, so the order is approximate.
 
         Args:
             function: Returns the new record. It may also run for records that are then skipped, so
@@ -107,6 +107,7 @@ class Query[V](BaseQuery[V]):
         Raises:
             DecodeError: Only records that the view cannot decode are left. They are skipped while
                 there are others.
+            InvalidArgument: A new record still matches the query. Nothing is written.
         """
         return run_inline(self._claim, function, limit, timeout)
 

@@ -258,7 +258,7 @@ class Cursor[V]:
     async def count(self) -> int:
         """Let the servers count the matches, unless the client has to see each of them."""
         total = 0
-        if self.transaction or self._filters or not self._plans[0].has_own_definitions:
+        if self.transaction or self._filters or self._may_disagree:
             await self.start(None)
             while entries := await self.more():
                 total += len([*map(self.key, entries)])
@@ -268,9 +268,6 @@ class Cursor[V]:
             if other and other.start == start:  # A listing would have met these entries first.
                 await self.look_for(plan, other)
                 start = other.end
-            if self._may_disagree:  # The first record shows if a validator changes this value.
-                async for entry in self._listing(self.store, plan, None, 1):
-                    self.item(entry)
             total += await self.store.count(
                 plan.prefix, start=start, end=plan.end, timeout=self.timeout
             )

@@ -250,6 +250,12 @@ async def claim[V](
             key, value = split_record(entry.value or b"")
             items.append((name, new := await replacement(function, name, old, "claim")))
             data = cursor.schema.encode_over(key, new, value)
+            if await cursor.entry_of(key, data) is not None:
+                raise InvalidArgument(
+                    f"the record that claim() would write to key {quoted(name)} still matches the "
+                    "query, so another worker could claim it too; change a field that the query "
+                    "selects by"
+                )
             writes.append(single_write(Op.PUT, key, data, KEEP, entry.version))
         if cursor.transaction is not None:
             for write in writes:

@@ -185,27 +185,23 @@ def test_a_filtered_loop_continues_after_a_record_that_cannot_be_decoded():
         assert list(keys) == ["b"]
 
 
-def test_a_count_reads_one_record_although_the_model_has_validators():
-    reads = []
-
+def test_a_count_raises_for_any_record_that_a_validator_changes():
     @dataclass
     class Account:
         email: str
 
         def __post_init__(self):
-            reads.append(self.email)
             self.email = self.email.lower()
 
     with shardkv.open(":memory:", shards=1) as kv:
         view = kv.view("account/", Account)
         view.create_index("email")
         kv.view("account/").update({str(n): {"email": "ada"} for n in range(20)}, x={"email": "B"})
-        reads.clear()
+        kv.view("account/")["first"] = {"email": "0"}
 
         assert view.where(email="ada").count() == 20
-        assert reads == ["ada"]
         with pytest.raises(shardkv.NotIndexable):
-            view.where(email="B").count()
+            view.where(email__lt="a").count()
 
 
 @pytest.mark.shardkv_sim(seeds=1)

@@ -249,6 +249,8 @@ async def test_a_claim_skips_a_record_that_another_client_writes_first(kv, limit
     [
         (lambda job: 1 // (1 - job.number) and take(job), ZeroDivisionError),
         (lambda job: None, shardkv.InvalidArgument),
+        (lambda job: job, shardkv.InvalidArgument),
+        (lambda job: take(job) if job.number < 2 else Job("new", 99), shardkv.InvalidArgument),
         ("take", shardkv.InvalidArgument),
     ],
 )
@@ -258,6 +260,13 @@ async def test_a_claim_whose_function_fails_writes_nothing(kv, function, error):
     with pytest.raises(error):
         await done(waiting.claim(function, limit=3))
     assert await done(waiting.count()) == 4
+
+
+@on_both_clients
+async def test_a_claimed_record_may_leave_the_query_through_its_filter(kv):
+    waiting = (await new_jobs(kv, 1)).where(state="new").filter(lambda job: job.number < 1)
+
+    assert await done(waiting.claim(lambda job: Job("new", 1))) == [("0", Job("new", 1))]
 
 
 @pytest.mark.parametrize("limit", [1, 3])

@@ -18,6 +18,7 @@ from uuid import UUID
 import msgspec
 from hypothesis import strategies as st
 
+from shardkv import InvalidArgument
 from tests.shardkv.records.laws.field_types import AWARE, NAIVE, UUIDS, Color
 from tests.shardkv.records.laws.models import Field, contents, one_in
 from tests.support.both_clients import done
@@ -111,7 +112,17 @@ async def read_deleted(query, limit, view):
 
 
 async def read_claimed(query, limit, view):
-    return [key for key, _ in await done(query.claim(lambda record: record, limit=limit))]
+    """A claim that changes nothing is refused exactly if the query has a match."""
+    try:
+        claimed = await done(query.claim(lambda record: record, limit=limit))
+    except InvalidArgument as error:
+        if "still matches" not in str(error):
+            raise
+        keys = await done(query.keys(limit=limit))
+        assert keys, "refused a claim without a match"
+        return keys
+    assert not claimed, f"claimed records that still match: {claimed}"
+    return []
 
 
 READERS = {
