@@ -16,7 +16,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable
-from concurrent.futures import Executor, Future
+from concurrent.futures import Future
 from contextlib import suppress
 from contextvars import Context
 from functools import partial, wraps
@@ -76,9 +76,17 @@ def pass_scopes_to_new_work() -> None:
     _wrap(Future, "add_done_callback", _add_callback)
     if (gevent := sys.modules.get("gevent")) is not None:
         gevent.Greenlet.add_spawn_callback(_start_greenlet)  # It keeps each callback once.
+    if (pool := getattr(sys.modules.get("gevent.threadpool"), "ThreadPool", None)) is not None:
+        _wrap(pool, "spawn", _submit_func)
+    if (pool := getattr(sys.modules.get("multiprocessing.pool"), "ThreadPool", None)) is not None:
+        for name in ("apply_async", "_map_async", "imap", "imap_unordered"):
+            _wrap(pool, name, _submit_func)
+    if (eventlet := sys.modules.get("eventlet.greenthread")) and hasattr(eventlet, "_spawn_n"):
+        _wrap(eventlet.GreenThread, "__init__", _create_green_thread)
+        _wrap(eventlet, "_spawn_n", _submit_job)  # It takes a delay in place of the pool.
 
 
-def _wrap(owner: type, name: str, hook: Callable[..., Any]) -> None:
+def _wrap(owner: object, name: str, hook: Callable[..., Any]) -> None:
     method = getattr(owner, name)
     if getattr(method, "_shardkv_hook", None) is method:  # `wraps` copies the attribute.
         return
@@ -109,7 +117,7 @@ def _start_thread(
 def _submit_job(
     scopes: tuple[Scope, ...],
     submit: Callable[..., Any],
-    pool: Executor,
+    pool: object,
     job: Callable[..., Any],
     /,
     *arguments: Any,
@@ -117,6 +125,18 @@ def _submit_job(
 ) -> Any:
     with ProcessOnly():  # A worker that starts for this job will also run unrelated ones.
         return submit(pool, partial(_run_in, scopes, job), *arguments, **options)
+
+
+def _submit_func(
+    scopes: tuple[Scope, ...], submit: Any, pool: object, /, func: Any, *rest: Any, **options: Any
+) -> Any:
+    """Like `_submit_job`, for the pools that also accept their job as `func=`."""
+    return _submit_job(scopes, submit, pool, func, *rest, **options)
+
+
+def _create_green_thread(_: object, init: Callable[..., None], thread: Any, parent: Any) -> None:
+    init(thread, parent)
+    _start_greenlet(thread)
 
 
 def _add_callback(

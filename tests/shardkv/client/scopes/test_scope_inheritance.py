@@ -7,6 +7,7 @@ import sys
 import threading
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
+from multiprocessing.pool import ThreadPool
 from queue import SimpleQueue
 from typing import Annotated
 
@@ -211,7 +212,7 @@ asyncio.run(main())
 # Threads
 
 
-@pytest.fixture(params=["thread", "new pool", "warm pool", "copied context"])
+@pytest.fixture(params=["thread", "new pool", "warm pool", "ThreadPool", "copied context"])
 def start(request):
     """Return a function that starts work on another thread, and returns its future."""
     with ExitStack() as stack:
@@ -221,6 +222,7 @@ def start(request):
         if request.param.endswith("pool"):
             yield pool.submit
             return
+        threads = stack.enter_context(ThreadPool(1))
         jobs = SimpleQueue()
 
         def serve():
@@ -233,6 +235,8 @@ def start(request):
                 thread = threading.Thread(target=lambda: future.set_result(work()))
                 thread.start()
                 stack.callback(thread.join)
+            elif request.param == "ThreadPool":
+                threads.apply_async(func=work, callback=future.set_result)
             else:
                 context = contextvars.copy_context()
                 jobs.put(lambda: future.set_result(context.run(work)))
@@ -281,6 +285,17 @@ def test_another_thread_is_fenced(kv, start):
     with lost_lock(kv):
         assert start(lambda: error_of(lambda: kv.put("a", "2"))).result(WAIT) is LockLost
     assert kv.get("a") == b"1"
+
+
+@pytest.mark.parametrize("method", ["map", "starmap", "imap", "imap_unordered"])
+def test_every_way_to_map_over_an_older_thread_pool_is_fenced(kv, method):
+    def put(key):
+        return error_of(lambda: kv.put(key, "1"))
+
+    with ThreadPool(1) as pool:
+        with lost_lock(kv):
+            assert [*getattr(pool, method)(put, "ab")] == [LockLost] * 2
+        assert pool.map(put, "c") == [None]
 
 
 def test_a_thread_cannot_write_after_the_block(kv, start):
@@ -590,3 +605,37 @@ with shardkv.connect(sys.argv[1]) as kv:
 def test_a_spawned_greenlet_inherits_the_scope_and_an_unrelated_one_does_not():
     with LocalCluster(nodes=1) as cluster:  # An embedded store does not run under gevent.
         subprocess.run([sys.executable, "-c", GREEN, cluster.endpoints], timeout=60, check=True)
+
+
+OTHER_SPAWNS = """
+import contextlib, sys, warnings
+warnings.simplefilter("ignore")  # eventlet's own
+import eventlet, gevent.threadpool, shardkv
+
+def put(key):
+    with contextlib.suppress(shardkv.LockLost):
+        kv.put(key, "1")
+
+def put_in_every_way(name):
+    green.spawn(put, name + " spawn")
+    green.spawn_n(put, name + " spawn_n")
+    green.waitall()
+    native.apply(put, [name + " native"])
+
+with shardkv.open(":memory:") as kv:
+    green, native = eventlet.GreenPool(), gevent.threadpool.ThreadPool(1)
+    put_in_every_way("before")
+    with contextlib.suppress(shardkv.LockLost), kv.lock("lock", ttl=10_000):
+        with shardkv.outside():
+            kv.delete(next(kv.list("{lock}/lock/")).key)
+        put_in_every_way("fenced")
+    put_in_every_way("after")
+    print(*[kv.count(name) for name in ("before", "fenced", "after")])
+"""
+
+
+@pytest.mark.slow
+def test_eventlets_spawn_and_gevents_native_pool_are_fenced():
+    done = subprocess.run([sys.executable, "-c", OTHER_SPAWNS], capture_output=True, text=True)
+
+    assert done.stdout == "3 0 3\n", done.stderr
