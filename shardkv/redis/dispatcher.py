@@ -49,7 +49,7 @@ from shardkv.redis.server_commands import (
     info,
     wait_for_replicas,
 )
-from shardkv.redis.transaction import Positions, QueuedCommand, TransactionState
+from shardkv.redis.transaction import KeyState, Positions, QueuedCommand, TransactionState
 
 BATCH_BYTES_MAX: Final = 256 * KIB
 LARGE_REPLY_BYTES: Final = 64 * KIB
@@ -538,33 +538,34 @@ class Dispatcher:
         reader = self._conn.account.batcher.executor.reader
         new = [name for name in names if name not in self.transaction.watched]
         try:
-            versions = await self._wait_out_outage(partial(reader.read_versions, new))
+            states = await self._wait_out_outage(partial(reader.read_states, new))
         except ShardKVError:
             # The client has pipelined more commands, since WATCH never fails in Redis.
             if self._flow.requests or self._flow.unparsed:
                 self.transaction.fail_watch()
             raise
-        missing = dict.fromkeys([name for name in new if not versions[name]])
-        self.transaction.watch(versions, await reader.unchanged_until(missing))
+        missing = dict.fromkeys([name for name in new if not states[name].version])
+        self.transaction.watch(states, await reader.unchanged_until(missing))
         return OK
 
     async def _execute_transaction(
-        self, queued: Sequence[QueuedCommand], watched: dict[bytes, int], missing: Positions
+        self, queued: Sequence[QueuedCommand], watched: dict[bytes, KeyState], missing: Positions
     ) -> Reply:
         # A queued SELECT takes effect only if the transaction commits.
         db, self._conn.db = self._conn.db, self.transaction.original_db
         if None in missing.values():
             return NULL_ARRAY
         batcher = self._conn.account.batcher
-        if missing:
+        if watched:
             reader = batcher.executor.reader
             # The read waits for writes that have committed, but have not reached the change feed.
-            await self._wait_out_outage(partial(reader.read_versions, [*missing]))
-            if None in (await reader.unchanged_until(missing)).values():
+            states = await self._wait_out_outage(partial(reader.read_states, [*watched]))
+            has_new_ttl = not all(watched[name].expires_with(states[name]) for name in watched)
+            if has_new_ttl or None in (await reader.unchanged_until(missing)).values():
                 return NULL_ARRAY
         calls = [each for each in queued if isinstance(each, Call)]
         calls[:-1] = [call._replace(defers_waiters=True) for call in calls[:-1]]
-        replies = await batcher.run(calls, watched)
+        replies = await batcher.run(calls, {name: each.version for name, each in watched.items()})
         if replies is None:
             return NULL_ARRAY
         self._conn.db = db

@@ -147,8 +147,6 @@ class CommandExecutor:
         snapshot: dict[bytes, ReadRow] = {}
         script_keys: list[bytes] = []  # The keys that scripts used in the previous attempt.
         try:
-            if watched:
-                await self.reader.read_versions([n for n in watched if watched[n]], retry_policy)
             while True:
                 attempt_started = self._time()
                 wanted = [name for name in script_keys if name not in snapshot]

@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import nullcontext, suppress
+from math import inf
 from typing import Final
 
 from shardkv.common.limits import MIB
@@ -20,12 +21,14 @@ from shardkv.redis.store_client import (
     for_each_key,
     internals_of,
 )
-from shardkv.redis.transaction import Positions, extra_seconds
+from shardkv.redis.transaction import KeyState, Positions, extra_seconds
 from shardkv.redis.value_cache import ValueCache
 
 READ_AT_ONCE: Final = 128
 ROWS_BYTES_MAX: Final = 64 * MIB
 """Maximum total size of the values that one run reads."""
+ROUNDING_SECONDS: Final = 0.005
+"""Covers the rounding of the gateway's and the leader's clocks, which may count milliseconds."""
 
 
 class RowReader:
@@ -103,22 +106,23 @@ class RowReader:
             drop_segments(seen)
         return is_current
 
-    async def read_versions(
-        self, names: Sequence[bytes], retry_policy: RetryPolicy | None = None
-    ) -> dict[bytes, int]:
-        """Return the versions of these keys, once the store has removed those that have expired.
+    async def read_states(self, names: Sequence[bytes]) -> dict[bytes, KeyState]:
+        """Return the states of these keys, once the store has removed those that have expired.
 
         Reading a row removes them too. A version check does not, so a key that is checked without
         being read needs this call first.
         """
-        get_ttl = internals_of(self._kv).get_ttl
-        found, failure = await for_each_key(
-            lambda name: get_ttl(name, timeout=retry_policy.remaining if retry_policy else None),
-            names,
-        )
+        found, failure = await for_each_key(self._read_state, names)
         if failure is not None:
             raise failure
-        return {name: each.version for name, each in found.items()}
+        return found
+
+    async def _read_state(self, name: bytes) -> KeyState:
+        time = asyncio.get_running_loop().time
+        sent = time()
+        found = await internals_of(self._kv).get_ttl(name)
+        left = inf if found.left_ms is None else found.left_ms / 1000
+        return KeyState(found.version, sent + left, time() + left + ROUNDING_SECONDS)
 
     async def unchanged_until(self, since: Positions) -> Positions:
         """Call `PointReads.unchanged_until` for each key."""

@@ -5,7 +5,7 @@ no I/O: `Dispatcher` decides when each command runs and sends the replies.
 """
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from shardkv.common.limits import KIB, LARGE_TRANSACTION_OPERATIONS_MAX, MIB
 from shardkv.protocol.causal_tokens import ShardPosition
@@ -36,6 +36,18 @@ type Positions = Mapping[bytes, ShardPosition | None]
 """For each key, the position in the change feed until which it is known to be unchanged, if any."""
 
 
+class KeyState(NamedTuple):
+    """A key's version, and the bounds of its expiry time on the event loop's clock, or infinity."""
+
+    version: int
+    earliest: float
+    latest: float
+
+    def expires_with(self, other: "KeyState") -> bool:
+        """Return whether the TTL may be unchanged, which the version does not show."""
+        return self.earliest <= other.latest and other.earliest <= self.latest
+
+
 class QueueUsage(Protocol):
     """The total size of the queued commands, which all connections of a gateway update."""
 
@@ -47,7 +59,7 @@ class TransactionState:
 
     Attributes:
         queue: The queued commands, or None outside MULTI. Call `reserve` before appending.
-        watched: The version that each watched key had when it was first watched.
+        watched: The state that each watched key had when it was first watched.
         missing: The watched keys that did not exist. Their version would be the same again after
             they were created and deleted, so only the change feed can reveal that.
         is_aborted: Whether a command was rejected since the last MULTI, so that EXEC must fail.
@@ -67,7 +79,7 @@ class TransactionState:
 
     def __init__(self, usage: QueueUsage) -> None:
         self.queue: list[QueuedCommand] | None = None
-        self.watched: dict[bytes, int] = {}
+        self.watched: dict[bytes, KeyState] = {}
         self.missing: dict[bytes, ShardPosition | None] = {}
         self.is_aborted = False
         self.original_db = 0
@@ -115,9 +127,9 @@ class TransactionState:
         if len(self.watched) + len({key for key in keys if key not in self.watched}) > WATCHED_MAX:
             raise ErrorReply(f"ERR transaction too large: the limit is {WATCHED_MAX} keys")
 
-    def watch(self, versions: Mapping[bytes, int], missing: Positions) -> None:
-        """Record the current versions of newly watched keys."""
-        self.watched.update(versions)
+    def watch(self, states: Mapping[bytes, KeyState], missing: Positions) -> None:
+        """Record the current states of newly watched keys."""
+        self.watched.update(states)
         self.missing.update(missing)
 
     def fail_watch(self) -> None:

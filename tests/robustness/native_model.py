@@ -139,6 +139,8 @@ def expire(store: Store, key: str, ttl: float | None) -> bool:
     store.authorize(key, write=key in store.entries or store.observed == DENIED)
     if (entry := store.get(key)) is not None:
         store.entries[key] = entry._replace(deadline=store.deadline(key, ttl), duration=ttl)
+        if store.watched.get(key) == "no":  # `EXEC` misses a change that is concurrent with it.
+            store.watched[key] = "maybe"
     return entry is not None
 
 

@@ -91,6 +91,8 @@ def _run(store: Store, words: Sequence[str], observed: Any) -> Any:
 def watch(store: Store, key: str) -> str:
     # The gateway cannot detect that a missing key was created and deleted again.
     store.watched = {key: "no" if store.get(key) else "absent"}
+    if store.deadline(key, KEEP) is not None:  # A failover can move the deadline.
+        store.watched[key] = "maybe"
     return "OK"
 
 

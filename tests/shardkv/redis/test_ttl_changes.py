@@ -173,6 +173,23 @@ async def test_watch_detects_a_ttl_change_and_an_elapsed_ttl(world: World) -> No
         assert await client.ask("MULTI", "SET other v", "EXEC") is None
 
 
+@pytest.mark.parametrize("before", [None, 100])
+@pytest.mark.parametrize("after", [None, 50, 100, 200, "unchanged"])
+def test_watch_detects_a_native_ttl_change(before: int | None, after: Any) -> None:
+    async def scenario(world: World) -> None:
+        client = world.client(0)
+        await world.kv.put("k", "1", ttl=before)
+        await client.ask("WATCH k")
+        await asyncio.sleep(2)
+        if after != "unchanged":
+            await (world.kv.persist("k") if after is None else world.kv.expire("k", after))
+
+        is_unchanged = after == "unchanged" or before is after is None
+        assert await client.ask("MULTI", "SET k 2", "EXEC") == (["OK"] if is_unchanged else None)
+
+    run_with_gateways(scenario, gateways=1)
+
+
 @pytest.mark.smoke
 @gateway_test
 async def test_a_key_whose_expiry_the_store_postpones_stays_whole(world: World) -> None:
