@@ -9,7 +9,7 @@ from tests.allocation.commands import advice_in
 from tests.allocation.model import Disk, Node
 from tests.allocation.runner import simulate
 from tests.allocation.scenario import Event, NodeSpec, Scenario, generate
-from tests.scorecard.allocation import rows
+from tests.scorecard.allocation import STORED_PLANS, rows
 from tests.scorecard.trials import Row
 from tests.support.stored_plans import file_name
 
@@ -70,7 +70,9 @@ def test_a_stored_cluster_recovers_without_harm(path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("mutation", rows(), ids=lambda row: row.id)
+@pytest.mark.parametrize(
+    "mutation", [row for row in rows() if row.trials is STORED_PLANS], ids=lambda row: row.id
+)
 def test_a_stored_cluster_still_detects_its_mutation(
     mutation: Row, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -9,6 +9,11 @@ from tests.scorecard.trials import Row, tests
 STORED_PLANS = tests(
     "tests/allocation/test_allocation.py::test_a_stored_cluster_recovers_without_harm"
 )
+READINESS = tests(
+    "tests/shardkv/http/test_readiness.py"
+    "::test_a_new_replica_counts_only_if_its_group_relies_on_the_node"
+)
+"""The healer discards a half-created group too soon for a scenario to notice an unready node."""
 
 
 def ignore_fault_tolerance(patch: pytest.MonkeyPatch) -> None:
@@ -32,7 +37,7 @@ def rows() -> list[Row]:
             ("test",), STORED_PLANS),
         Row("V23", "a replica of a half-created group makes its node unready",
             Edit("shardkv.diagnosis.health", "            return False", "            return True"),
-            ("test",), STORED_PLANS),
+            ("test",), READINESS),
         Row("V24", "a half-created group is never discarded",
             Edit("shardkv.cluster.healing.planner",
                  "unjoined_groups.next_discard_step(context),", ""),

@@ -213,9 +213,10 @@ def _replica_effect(
     override = sources[0] if sources else f"add-replica {group.gid}"
     targets = frozenset(arriving)
     effect = _Effect([change], received, received | freed, targets, links, is_optional)
-    return effect._replace(
-        is_urgent=not is_optional, overflowed=group.overflowed, override=override
-    )
+    # Where one group did not fit, others may not either. Only a repair or a drain takes that risk.
+    tried = context.view.groups if is_optional else [group]
+    overflowed = [node for each in tried for node in each.overflowed]
+    return effect._replace(is_urgent=not is_optional, overflowed=overflowed, override=override)
 
 
 def _shard_effect(

@@ -355,6 +355,16 @@ def test_a_brief_stall_does_not_justify_a_move_to_a_fairly_full_disk():
     assert any("90% full" in objection.reason for objection in found)
 
 
+def test_only_a_repair_tries_a_node_on_which_another_group_did_not_fit():
+    view = cluster(*map(node, (*OLD, "n4")), group(), group(2, overflowed=("n4",)))
+    context = PlanningContext(view, POLICY)
+
+    (objection,) = objections(context, MoveReplica(1, "n1", "n3", 3, "n4", ""))
+
+    assert "did not fit on n4" in objection.reason
+    assert not objections(context, ReplaceReplica(1, "n1", "n3", 3, "n4"))
+
+
 def test_a_voter_that_was_full_briefly_is_not_a_failed_attempt():
     overflows, healthy = Overflows(), node("n3", volume=Volume("", GIB, 10 * GIB, 0))
     overflows.observe(group(), {"n3": healthy._replace(has_disk_space=False)}, 0.0)
