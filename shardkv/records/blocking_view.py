@@ -91,9 +91,9 @@ class Query[V](BaseQuery[V]):
     ) -> list[tuple[str, V]]:
         """Replace the first matching records with `function(record)`, and return the new ones.
 
-        Each record is replaced atomically and keeps its TTL. The new record must no longer match,
-        so no other caller claims it too. A record that another client writes first is skipped.
-        While that happens, callers pick among the first few matches, so the order is approximate.
+        Each record is replaced atomically and keeps its TTL. A new record that still matches raises
+        `InvalidArgument`, since others could claim it. A record that another client writes first is
+        skipped. Callers then pick among the first few matches, so the order is approximate.
 
         Args:
             function: Returns the new record. It may also run for records that are then skipped, so
@@ -107,7 +107,6 @@ class Query[V](BaseQuery[V]):
         Raises:
             DecodeError: Only records that the view cannot decode are left. They are skipped while
                 there are others.
-            InvalidArgument: A new record still matches the query. Nothing is written.
         """
         return run_inline(self._claim, function, limit, timeout)
 

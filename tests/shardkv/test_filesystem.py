@@ -549,6 +549,18 @@ def test_exception_discards_a_write_through_a_cache(fs, cached, opener, mode):
         assert file.read() == fs.cat_file("f") == b"old"
 
 
+def test_an_unclosed_text_file_of_a_cache_is_discarded_and_reported(fs, cached, monkeypatch):
+    fs.pipe_file("f", b"old")
+    reports = []
+    monkeypatch.setattr("sys.unraisablehook", lambda report: reports.append(report.exc_type))
+
+    cached(fsspec.open, "w").open().write("half")
+    gc.collect()
+
+    assert fs.cat_file("f") == b"old"
+    assert reports
+
+
 def test_an_except_block_can_write_a_whole_file_through_a_cache(fs, cached):
     fs.pipe_file("f", b"old")
 
