@@ -122,9 +122,7 @@ def check_holds(check: Check, state: State) -> bool:
     if check.kind is CheckKind.VERSION:
         return version == check.operand if check.operand is not None else version > 0
     assert isinstance(check.operand, int)
-    if not _is_number(value) or (number := int(value or b"0")) < check.operand:
-        return False
-    return check.operand > -INT64_MAX or value in (None, b"%d" % number)  # As at feature level 9.
+    return _is_number(value) and int(value or b"0") >= check.operand
 
 
 def _is_number(value: bytes | None) -> bool:

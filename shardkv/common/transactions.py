@@ -41,7 +41,7 @@ class AtLeast(NamedTuple):
 
     Attributes:
         key: The key to check. A missing key counts as 0.
-        number: The minimum value. The lowest one, `1 - 2**63`, also rejects leading zeros and `-0`.
+        number: The minimum value.
     """
 
     key: bytes | str

@@ -6,8 +6,6 @@ from typing import Final
 from shardkv.common.limits import INTEGER_MAX
 
 _NUMBER: Final = re.compile(rb"-?[0-9]{1,19}")
-CANONICAL: Final = -INTEGER_MAX
-"""The bound that every integer meets. It requires the text that `Add` would write instead."""
 
 
 def parse_integer(value: bytes | None) -> int | None:
@@ -21,10 +19,3 @@ def parse_integer(value: bytes | None) -> int | None:
         return None
     number = int(value)
     return number if -INTEGER_MAX <= number <= INTEGER_MAX else None
-
-
-def is_at_least(value: bytes | None, least: int, *, has_canonical: bool = True) -> bool:
-    """Return whether a value passes an `AtLeast` check, at a level with or without `CANONICAL`."""
-    if (number := parse_integer(value)) is None or number < least:
-        return False
-    return not (has_canonical and least == CANONICAL) or value in (None, b"%d" % number)

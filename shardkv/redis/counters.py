@@ -6,22 +6,22 @@ integer from a read or from its own earlier additions, so concurrent additions e
 sums and need not wait for each other.
 
 Checks keep failing if several gateways increment one counter at the same time, or if additions are
-often reordered. After repeated failures, a gateway therefore checks only the form of the text for a
-while, which needs no read. Until an upgrade reaches feature level 9, any integer passes that check.
+often reordered. After repeated failures, a gateway therefore sends additions without a check for a
+while. It still reads and validates the value first, unless an earlier addition is in flight.
 """
 
 import asyncio
 import math
 from collections import Counter, OrderedDict
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 from zlib import crc32
 
-from shardkv.common.transactions import Add, AtLeast, TxnCheck, Value, Version
+from shardkv.common.transactions import Add, TxnCheck, Value, Version
 from shardkv.common.types import KEEP
 from shardkv.errors import CheckFailed, NotANumber
-from shardkv.protocol.integers import CANONICAL
 from shardkv.redis.commands.arguments import parse_integer
 from shardkv.redis.data.replies import ErrorReply
 from shardkv.redis.store_client import StoreClient, internals_of, reject_file_head
@@ -31,7 +31,7 @@ KNOWN_MAX: Final = 16_384
 ATTEMPTS: Final = 3
 """A counter is contended once this many checks of one addition have failed."""
 CONTENDED_SECONDS: Final = 5.0
-"""How long additions to a contended counter check only the form of its text."""
+"""How long additions to a contended counter are sent without a check."""
 
 
 @dataclass(slots=True)
@@ -74,15 +74,14 @@ class Counters:
             check = Version(name, 0) if before is None else Value(name, b"%d" % before)
             generation = expected.generation
             with suppress(CheckFailed):
-                return await self._send(name, number, check, retry_policy.remaining)
+                return await self._send(name, number, [check], retry_policy.remaining)
             expected.is_refuted |= generation == expected.generation
         else:
             expected.contended_until = self._time() + CONTENDED_SECONDS
         expected.is_reliable = False
-        try:
-            return await self._send(name, number, AtLeast(name, CANONICAL), retry_policy.remaining)
-        except CheckFailed:
-            raise NotANumber from None
+        if name not in self._adding:
+            await self._read(name, retry_policy.remaining)
+        return await self._send(name, number, (), retry_policy.remaining)
 
     def _expectation(self, name: bytes) -> _Expectation:
         expected = self._known.setdefault(slot := crc32(name), _Expectation())
@@ -94,20 +93,25 @@ class Counters:
     async def _refresh(self, name: bytes, expected: _Expectation, seconds: float) -> None:
         """Set the expectation from a read, unless a concurrent read has finished first."""
         generation = expected.generation
-        row = reject_file_head(name, await internals_of(self._kv).read_row(name, seconds))
-        try:
-            found = None if row.value is None else parse_integer(row.value)
-        except ErrorReply:
-            raise NotANumber from None
+        found = await self._read(name, seconds)
         if generation == expected.generation:
             expected.is_reliable, expected.value = expected.value in (None, found), found
             expected.is_refuted = False
             expected.generation += 1
 
-    async def _send(self, name: bytes, number: int, check: TxnCheck, seconds: float) -> int:
+    async def _read(self, name: bytes, seconds: float) -> int | None:
+        row = reject_file_head(name, await internals_of(self._kv).read_row(name, seconds))
+        try:
+            return None if row.value is None else parse_integer(row.value)
+        except ErrorReply:
+            raise NotANumber from None
+
+    async def _send(
+        self, name: bytes, number: int, checks: Sequence[TxnCheck], seconds: float
+    ) -> int:
         self._adding[name] += 1
         try:
-            done = await self._kv.txn([check], [Add(name, number, None, KEEP)], timeout=seconds)
+            done = await self._kv.txn(checks, [Add(name, number, None, KEEP)], timeout=seconds)
         finally:
             self._adding[name] -= 1
             if not self._adding[name]:

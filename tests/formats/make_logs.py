@@ -86,11 +86,6 @@ CLAIMS = [
     at(1000, c.Prepare(0, 1, 2, 1, TRANSACTION, 1, (), (expiring(b"{other}" + CLAIM[5:]),))),
     c.Finish(0, TRANSACTION, True),
 ]
-LOWEST_BOUND = c.Check(c.CheckKind.AT_LEAST, b"k", 1 - 2**63)
-PADDED = [
-    write(1, Op.PUT, b"k", b"007"),
-    c.Commit(0, 1, 2, 1, (c.Participant(0, (LOWEST_BOUND,), (c.Addition(b"k", 1),)),)),
-]
 INDEX = Index(b"r/", b"0" * 16, ("x",), False, IndexState.BUILDING)
 CATALOG_KEY = row_head(CATALOG, b"r/") + shard_tags(NSHARDS)[0]
 MISFIT = [
@@ -142,7 +137,6 @@ SCRIPTS = {
     "a renewal": (RENEWAL, {8: "0.9.0", 9: None}),
     "claims of locks": (CLAIMS, {8: "0.9.0", 9: None}),
     "a record that its index cannot hold": (MISFIT, {8: "0.9.0", 9: None}),
-    "the lowest bound of a padded number": (PADDED, {8: "0.9.0", 9: None}),
     "recorded demands for a unique check": (UNIQUE_CHECKS, {8: "0.9.0"}),
     "an idle note that is a session": (IDLE_NOTES[8], {8: "0.9.0"}),
     "an idle note": (IDLE_NOTES[9], {9: None}),

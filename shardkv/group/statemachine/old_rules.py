@@ -30,8 +30,6 @@ LEASE_LEVEL: Final = 9
 """From this level on, claims of locks and renewed keys are leases, which downtime cannot expire."""
 MISFIT_LEVEL: Final = 9
 """From this level on, a record that its index cannot hold is rejected. Below it, it is stored."""
-CANONICAL_LEVEL: Final = 9
-"""From this level on, `AtLeast` with the lowest bound rejects leading zeros and `-0`."""
 
 _OPEN_BRACE: Final = ord("{")
 _CLAIM_AT_LEVEL_6: Final = re.compile(rb"[^{]*\{[^}]+\}.*/lock/[0-9a-f]{32}", re.DOTALL)

@@ -32,7 +32,6 @@ from raft.ports import Reader, Rows
 from shardkv.common.limits import INTEGER_MAX
 from shardkv.common.types import ABSENT, Answer, Code
 from shardkv.group.statemachine import execution
-from shardkv.group.statemachine.old_rules import CANONICAL_LEVEL
 from shardkv.group.statemachine.ownership import OwnedShards
 from shardkv.group.statemachine.range_checks import RangeChecker
 from shardkv.group.statemachine.rows import (
@@ -54,7 +53,7 @@ from shardkv.protocol.commands import (
     RangeState,
     Removal,
 )
-from shardkv.protocol.integers import is_at_least, parse_integer
+from shardkv.protocol.integers import parse_integer
 
 _VERSION: Final = CheckKind.VERSION  # looking up an enum member takes 60 ns
 _OK: Final = Code.OK
@@ -255,15 +254,14 @@ def failed_check(machine: OwnedShards, parts: Sequence[Participant], rows: Rows)
                     return Answer(code, (at, 0) if code is Code.CHECK_FAILED else ())
             else:
                 row_key = machine.shards[shard].data_prefix + key
-                version = _failing_version(rows, row_key, kind, operand, machine.level)
-                if version is not None:
+                if (version := _failing_version(rows, row_key, kind, operand)) is not None:
                     return Answer(Code.CHECK_FAILED, (at, version))
             at += 1
     return None
 
 
 def _failing_version(
-    rows: Reader, row_key: bytes, kind: CheckKind, operand: int | bytes | None, level: int
+    rows: Reader, row_key: bytes, kind: CheckKind, operand: int | bytes | None
 ) -> int | None:
     """Return the key's version if a check of it fails, and None if it holds."""
     data = rows.get(row_key)
@@ -273,5 +271,6 @@ def _failing_version(
     value, version = ABSENT if data is None else decode_row(row_key, data)
     if kind is CheckKind.VALUE:
         return None if value == operand else version
+    number = parse_integer(value)
     assert isinstance(operand, int), "guaranteed by the codec"
-    return None if is_at_least(value, operand, has_canonical=level >= CANONICAL_LEVEL) else version
+    return None if number is not None and number >= operand else version

@@ -5,8 +5,6 @@ from typing import Any
 
 import pytest
 
-from shardkv import AtLeast
-from shardkv.redis.counters import ATTEMPTS
 from tests.support.redis_cluster import World, run_with_gateways
 
 NOT_AN_INTEGER = "ERR value is not an integer or out of range"
@@ -36,28 +34,6 @@ def test_incr_rejects_a_padded_number_that_is_written_just_before_its_commit(
 
         assert replies == [NOT_AN_INTEGER] * clients
         assert await world.kv.get("n") == b"007"
-
-    run_with_gateways(scenario, gateways=1)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("padded", ["007", "-0"])
-def test_a_contended_incr_rejects_a_padded_number(padded: str) -> None:
-    async def scenario(world: World) -> None:
-        kv = world.account().kv
-        txn, rivals = kv.txn, [*(str(n) for n in range(10, 10 + ATTEMPTS)), padded]
-
-        async def late_txn(*arguments: Any, **options: Any) -> Any:
-            if rivals:
-                await world.kv.put("n", rivals.pop(0))
-            return await txn(*arguments, **options)
-
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(kv, "txn", late_txn)
-            assert await world.client().ask("INCR n") == NOT_AN_INTEGER
-
-        assert await world.kv.get("n") == padded.encode()
-        assert await world.kv.add("n") == int(padded) + 1
 
     run_with_gateways(scenario, gateways=1)
 
@@ -94,7 +70,7 @@ def test_one_set_among_many_increments_does_not_suspend_the_check() -> None:
         txn, in_order = kv.txn, asyncio.Lock()
 
         async def counted(checks: Any, writes: Any, **options: Any) -> Any:
-            if isinstance(checks[0], AtLeast):
+            if not checks:
                 unchecked.append(writes)
             async with in_order:  # The simulated network reorders requests, which fails checks too.
                 return await txn(checks, writes, **options)

@@ -138,18 +138,5 @@ def test_at_least_check_holds_only_for_numbers() -> None:
         rows = MemoryRows({} if value is None else {b"k": encode_row(1, value)})
         check = Check(CheckKind.AT_LEAST, b"k", least)
 
-        holds = _failing_version(rows, b"k", check.kind, least, 9) is None
+        holds = _failing_version(rows, b"k", check.kind, least) is None
         assert holds == is_true(check, Row(value, KeyVersion(1))), (value, least)
-
-
-@pytest.mark.parametrize(
-    ("level", "passing"), [(8, [b"0", b"-7", b"70", b"-0", b"007"]), (9, [b"0", b"-7", b"70"])]
-)
-def test_the_lowest_bound_rejects_padded_numbers_from_level_9(
-    level: int, passing: list[bytes]
-) -> None:
-    def holds(value: bytes) -> bool:
-        rows = MemoryRows({b"k": encode_row(1, value)})
-        return _failing_version(rows, b"k", CheckKind.AT_LEAST, -INTEGER_MAX, level) is None
-
-    assert [*filter(holds, [b"0", b"-7", b"70", b"-0", b"007", b"none"])] == passing
