@@ -368,10 +368,12 @@ def select(target: Target, history: Sequence[Series], time: float = inf) -> Poin
     best = candidates[-1]
     lineages = [(one, ids) for one in candidates if (ids := one.series.lineage(target))]
     newest = {ids[0]: one for one, ids in lineages} or {"": best}
-    # An ancestor that was still backed up after the restore remains a choice.
+    # An ancestor remains a choice if it was still backed up after the restore, or if a descendant
+    # started after `time` and is a candidate only because the clock was then set back.
     for cluster, last in list(newest.items()):
         descendants = [one.series.points[0].time for one, ids in lineages if cluster in ids[1:]]
-        if descendants and last is not best and last.series.points[-1].time < min(descendants):
+        is_restored = bool(descendants) and max(descendants) <= time
+        if is_restored and last is not best and last.series.points[-1].time < min(descendants):
             del newest[cluster]
     is_past_end = all(one.time <= time for series in history for one in series.points)
     choices = {one.id: one for one in newest.values()}
