@@ -5,6 +5,7 @@ Every packet between two processes is delayed, including those of TCP's handshak
 
 import json
 import subprocess
+import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
@@ -12,7 +13,6 @@ from pathlib import Path
 
 import pytest
 
-import shardkv
 from bench import network
 from bench.delay_proxy import NODE_HOST, PROXY_HOST
 from labrpc.grpc.transport import GrpcTransport
@@ -28,6 +28,13 @@ pytestmark = [pytest.mark.release, pytest.mark.timeout(300)]
 ROUND_TRIP_SECONDS = 0.5
 ADDRESSES = [f"{PROXY_HOST}:{port}" for port in (7400, 7410, 7420)]
 TIMEOUTS = {"HEARTBEAT_MS": "400", "ELECTION_MIN_MS": "2000", "ELECTION_MAX_MS": "4000"}
+CLIENT = """
+import shardkv
+with shardkv.connect() as kv:
+    kv.put("greeting", "hello", ttl=600)  # This needs a raised feature level.
+    assert kv.get("greeting") == b"hello"
+"""
+"""It needs its own process, because gRPC's threads from earlier tests are outside the network."""
 
 
 @pytest.fixture
@@ -87,10 +94,9 @@ def test_a_cluster_forms_grows_serves_and_is_backed_up(tls, tmp_path: Path) -> N
 
         lines = ["put a b", "list", "ctl wait", "ctl plan"]
         lines += [f"backup {tmp_path}/single", f"backup file://{tmp_path}/history"]
-        kv = shardkv.connect(ADDRESSES[2], tls=of_environment(tls))
-        with kv, ThreadPoolExecutor(len(lines)) as pool:
-            kv.put("greeting", "hello", ttl=600)  # This needs a raised feature level.
+        with ThreadPoolExecutor(len(lines)) as pool:
             results = pool.map(lambda line: command(*line.split()), lines)
-            assert kv.get("greeting") == b"hello"
+            variables = environment(SHARDKV_ENDPOINTS=ADDRESSES[2], **tls)
+            subprocess.run([sys.executable, "-c", CLIENT], env=variables, check=True)
         ends = zip(lines, results, strict=True)
         assert not {line: done.err for line, done in ends if done.status != 0}

@@ -84,7 +84,8 @@ def test_the_healers_of_0_9_and_of_this_release_see_each_others_nodes_alive(tmp_
     def after_watching() -> Any:
         ended = cluster.cli("ctl", "plan", "--json")
         report = json.loads(ended.out) if ended.status == 0 else None
-        return report if report and report["watched_seconds"] > 5 else None
+        is_settled = report and report["nodes"]["n4"]["health"] == "dead"
+        return report if is_settled and report["watched_seconds"] > 5 else None
 
     with running(tmp_path / "cluster", nodes=4, groups=1, settings=settings) as cluster:
         del cluster.settings["PYTHONPATH"]

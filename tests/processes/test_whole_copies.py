@@ -36,7 +36,7 @@ def test_each_copy_of_a_secured_cluster_behaves_like_it(tmp_path: Path) -> None:
 
         run(back_up())
         logs = "".join((node.data / "audit.log").read_text() for node in old.nodes.values())
-        assert [line for line in logs.splitlines() if "backup.pin" in line and "backups" in line]
+        assert [line for line in logs.splitlines() if "backup.point" in line and "backups" in line]
         assert not (tmp_path / "denied").exists()
         old.crash()
     assert run_program("backup", "extract", history, str(tmp_path / "point")).status == 0

@@ -342,8 +342,9 @@ async def test_a_cache_does_not_keep_a_key_that_its_watch_omits():
     claim = b"{job}/lock/" + ID * 2
     async with filled(is_empty=True) as world, world.kv.cache("{") as cache:
         assert await cache.get(claim) is None
-        await world.kv.put(claim, "holder", ttl=60)
-        await asyncio.sleep(1)
+        other, controller = world.cluster.client()  # A client's own writes invalidate its cache.
+        await other.put(claim, "holder", ttl=60)
+        await asyncio.gather(other.close(), controller.close(), asyncio.sleep(1))
 
         assert await cache.get(claim) == b"holder"
 

@@ -375,7 +375,7 @@ def test_reelected_leader_waits_for_a_voter_whose_progress_it_has_yet_to_learn()
 
         assert len(world.holders()) == 3
 
-    simulate(scenario)
+    simulate(scenario, write_quorum=2)  # By default, the leader waits even for a voter that lags.
 
 
 @pytest.mark.parametrize("seed", some(range(40)))

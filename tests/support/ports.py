@@ -1,9 +1,9 @@
 """Allocates ports for the nodes that a test starts.
 
 The ports are below the ephemeral range, so an outgoing connection cannot take one while its node is
-down. A process reserves them in blocks of 100 by holding a lock on the block's file until it exits.
-Tests that run concurrently, in different workers or checkouts, therefore never choose the same
-ports.
+down. A process reserves them in blocks of 100 by holding a lock on the block's file. Tests that run
+concurrently, in different workers or checkouts, therefore never choose the same ports. A long run
+releases its oldest unused blocks, or it would leave none for the others.
 """
 
 import fcntl
@@ -11,19 +11,21 @@ import os
 import socket
 import tempfile
 from collections.abc import Collection, Iterator
-from itertools import chain
 from pathlib import Path
 from random import SystemRandom
 from typing import IO, Final
 
 BLOCK: Final = 100
 BLOCKS: Final = range(10_000, 32_000, BLOCK)
+BLOCKS_PER_PROCESS: Final = 24
 OUTGOING: Final = Path("/proc/sys/net/ipv4/ip_local_port_range")
 IANA_OUTGOING: Final = 49152
 """The first ephemeral port on macOS."""
 
 _ours: dict[int, IO[bytes]] = {}
 """This process's blocks, oldest first, each with the file whose lock reserves it."""
+_single_blocks: list[IO[bytes]] = []
+"""The files of the blocks that `free_port` hands out, which are never released."""
 
 
 def free_base_port(nodes: int, step: int = 10) -> int:
@@ -32,9 +34,7 @@ def free_base_port(nodes: int, step: int = 10) -> int:
     first_outgoing = int(OUTGOING.read_text().split()[0]) if OUTGOING.exists() else IANA_OUTGOING
     blocks = [base for base in BLOCKS if base + BLOCK <= first_outgoing]
     SystemRandom().shuffle(blocks)
-    fresh = (base for base in blocks if base not in _ours and _take(base))
-    # If all blocks are reserved, reuse the oldest of ours whose processes have exited.
-    for base in chain(fresh, list(_ours)):
+    for base in (base for base in blocks if base not in _ours and _take(base)):
         if all(_is_free(base + step * node + port) for node in range(nodes) for port in range(3)):
             return base
     raise AssertionError("no free ports")
@@ -57,6 +57,7 @@ def free_port() -> int:
 def _singles() -> Iterator[int]:
     while True:
         base = free_base_port(1)
+        _single_blocks.append(_ours.pop(base))
         yield from filter(_is_free, range(base, base + BLOCK))
 
 
@@ -65,6 +66,9 @@ _single = _singles()
 
 def _take(base: int) -> bool:
     """Reserve a block, unless another process has it."""
+    for old in list(_ours)[:-BLOCKS_PER_PROCESS]:
+        if all(map(_is_free, range(old, old + BLOCK))):
+            _ours.pop(old).close()
     directory = Path(tempfile.gettempdir()) / f"shardkv-test-ports-{os.getuid()}"
     directory.mkdir(exist_ok=True)
     file = (directory / str(base)).open("wb")
