@@ -193,7 +193,9 @@ async def arguments_for(kv, call, directory):
     value = RECORD if is_view else "8"
 
     async def function(argument):
-        if call.subject in ("view", "query"):
+        if call.subject == "query":
+            return RECORD | {"color": "green"}  # A claimed record must no longer match.
+        if call.subject == "view":
             return RECORD
         argument[key] = (await done(argument.get("d/plain")) or b"") + b"!"
         return None
