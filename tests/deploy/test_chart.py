@@ -31,7 +31,10 @@ import os, sys, shardkv
 from shardkv.settings.tls import of_environment
 
 tls = of_environment(os.environ)
-with shardkv.connect(os.environ["SHARDKV_ENDPOINTS"], tls=tls, timeout=120) as kv:
+login = {}
+if password_file := os.environ.get("SHARDKV_ADMIN_PASSWORD_FILE"):
+    login = {"user": "admin", "password": open(password_file).read().strip()}
+with shardkv.connect(os.environ["SHARDKV_ENDPOINTS"], tls=tls, timeout=120, **login) as kv:
     for number in range(60):
         if sys.argv[1] == "write":
             kv.put(f"key-{number}", b"%d" % number)
@@ -272,7 +275,8 @@ def test_the_deployment_records_points_and_its_next_pod_continues_them(release: 
     assert release.start_deployment().wait(120) == 5
     first.terminate()
     assert first.wait(30) == 0
-    release.shardkv("put", "between", "the pods")
+    release.shardkv("user", "add", "app", "--write-all", "--token", "app.token")
+    release.shardkv("put", "between", "the pods", "--token-file", "app.token")
     second = release.start_deployment()
     wait_for(lambda: log.read_text().count("has a point") == 2, "a point of the next pod", 120)
 

@@ -15,7 +15,7 @@ SUBJECTS = subjects()
 WRITERS = {
     "put": lambda kv, view, record: view.put("key", record),
     "put_many": lambda kv, view, record: view.put_many({"key": record}),
-    "modify": lambda kv, view, record: view.modify("key", lambda _: record, default=record),
+    "modify": lambda kv, view, record: view.modify("key", lambda _: record, default=None),
     "transaction": lambda kv, view, record: kv.transact(lambda t: view.put("key", record)),
 }
 
