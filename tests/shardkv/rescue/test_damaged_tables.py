@@ -140,7 +140,7 @@ def test_the_report_covers_all_that_random_damage_to_a_table_takes(
 def test_a_log_with_the_whole_history_replaces_lost_tables(tmp_path: Path) -> None:
     old = tmp_path / "old"
     with shardkv.open(old, shards=SHARDS) as kv:
-        kv.put_many({key: FIRST[key] for key in KEYS[:300]})  # `close` keeps so short a log.
+        kv.put_many({key: FIRST[key] for key in KEYS[:30]})  # `close` keeps so short a log.
         expected = rows_in(kv)
     flush(old, trims_log=False)
     for table in (old / "data").glob("*.ldb"):
