@@ -18,6 +18,7 @@ from simulator.history import Kind, Operation
 from simulator.linearizability import check_list, check_register
 from tests.support import blocking_worker
 from tests.support.blocking_worker import ROLES, Call
+from tests.support.history_checker import JUMP_MIN
 from tests.support.processes import ROOT, environment
 from tests.support.timeouts import PollingTimeout
 
@@ -178,9 +179,10 @@ def _register_operations(history: Sequence[Call]) -> list[Operation]:
         if call.outcome == "mismatch":
             assert found != call.if_version, f"refused at the expected version: {call}"
         elif call.kind == "put" and found:
-            # A restart raises the versions to the time in microseconds.
-            step = call.version - found
-            assert step == 1 or step > 100_000, f"applied at another version: {call}"
+            assert call.version == found + 1 or (
+                call.version > max(found, JUMP_MIN)
+                and not any(found < other < call.version for other in value_of)
+            ), f"applied at another version: {call}"
         if found in value_of:
             read = call._replace(kind="get", value=value_of[found], version=found, outcome="ok")
             operations.append(_operation(read))

@@ -21,8 +21,12 @@ from dataclasses import dataclass
 from math import inf
 
 STEPS_MAX = 2_000_000
-JUMP_MIN = 100_000
-"""After a restart, versions jump to the clock in microseconds, and so by more than this."""
+JUMP_MIN = 10**15
+"""After a restart, versions jump to the clock in microseconds, which is above this.
+
+A jump can have any size, because a shard that moves takes over the time of its new group, and two
+groups may have read their clocks at almost the same moment.
+"""
 
 
 class Violation(AssertionError):
@@ -132,7 +136,7 @@ def _check_list_versions(places: list[tuple[int, Operation]]) -> None:
     """Check the version that each operation saw, given the length of the list at that time."""
     length = version = 0
     for at, operation in sorted(places, key=lambda each: each[0]):
-        is_jump = at > length and operation.version > version + JUMP_MIN
+        is_jump = at > length and operation.version >= max(version + at - length, JUMP_MIN)
         if not is_jump and operation.version != version + at - length:
             raise Violation(f"{at} appends and another version: {operation}")
         length, version = at, operation.version
@@ -195,7 +199,7 @@ def _check_condition(operation: Operation, history: Sequence[Operation]) -> None
     if operation.outcome == "refused" and version == expected:
         raise Violation(f"refused at the version that it expected: {operation}")
     if operation.outcome == "ok" and expected and version != expected + 1:
-        is_jump = version > expected + JUMP_MIN
+        is_jump = version > max(expected, JUMP_MIN)
         if not is_jump or any(expected < other.version < version for other in history):
             raise Violation(f"done at another version than it expected: {operation}")
 
