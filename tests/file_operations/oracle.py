@@ -17,6 +17,7 @@ from tests.file_operations.cases import CONTENTS, DIRECTORY, Case, Layout, State
 from tests.file_operations.program import TIMEOUT, Program
 from tests.support.processes import wait_for
 from tests.support.shared_stores import nodes_under
+from tests.support.strict import NO_SUCH_FILE
 
 PATIENT: Final = 60.0
 SLACK_SECONDS: Final = 3.0
@@ -100,7 +101,7 @@ class Oracle:
         self._check_writes(case, layout, changed_at)
         shutil.rmtree(layout.root)
         if not files:
-            pytest.skip("the store has no such file in this state")
+            pytest.skip(NO_SUCH_FILE)
 
     def _use_store(self, case: Case, layout: Layout) -> tuple[float, int]:
         """Return when the operation was complete, and on how many files."""

@@ -20,7 +20,9 @@ import pytest
 from tests.support.timeouts import WaitTimeout
 
 CANNOT_PATCH: Final = "compiled modules cannot be patched"
-EXPECTED_SKIPS: Final = (CANNOT_PATCH,)
+NO_SUCH_FILE: Final = "the store has no such file in this state"
+"""A generated case of `tests/file_operations` does not apply."""
+EXPECTED_SKIPS: Final = (CANNOT_PATCH, NO_SUCH_FILE)
 CACHE_KEY: Final = "shardkv/timeouts"
 
 
