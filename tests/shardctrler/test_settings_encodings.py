@@ -76,7 +76,7 @@ COMMANDS = {
     "first level": settings_command(EMPTY, ClusterSettings(feature_level=6)),
     "level": settings_command(AT_LEVEL_1, ClusterSettings(feature_level=6)),
     "backup": record_backup_command(EMPTY, 1000),
-    "point": record_backup_command(EMPTY, 1000, is_point=True),
+    "point": settings_command(EMPTY, ClusterSettings(last_backup=1000, last_point=1000)),
     "filling": restoring(ClusterSettings(filling={9: True})),
     "cordon": set_states_command(EMPTY, {"n1": NodeState.CORDONED}, migrated=True),
 }
