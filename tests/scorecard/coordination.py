@@ -174,7 +174,7 @@ def expire_locked_keys(patch: pytest.MonkeyPatch) -> None:
     def broken(
         self: TtlTable, rows: Rows, most: int, named: Sequence[bytes], _: object, delete: Any
     ) -> int:
-        return expire(self, rows, most, named, lambda key: False, delete)
+        return expire(self, rows, most, named, lambda key, entry: False, delete)
 
     patch.setattr(TtlTable, "expire", broken)
 

@@ -21,7 +21,6 @@ SLOW_WRITER = "tests/shardkv/recipes/test_files_model.py::test_file_gc_spares_sl
 LEASES = "tests/shardkv/recipes/test_leases.py"
 SNAPSHOTS = "tests/shardkv/client/txn/test_snapshots.py"
 SHARD_MOVE = "tests/simulation/test_watches.py::test_watch_follows_shard_move_immediately"
-LOCKS = "tests/simulation/test_lock_runs.py::test_counter_under_lock_loses_no_update_in_short_run"
 TTLS = "tests/shardkv/group/statemachine/test_ttl.py"
 CACHE = "tests/simulation/test_cache.py"
 
@@ -148,7 +147,9 @@ _ROWS = (
         ),
     ),
     (
-        "W20", "the holder is chosen from only the start of a long queue", LOCKS,
+        "W20", "the holder is chosen from only the start of a long queue",
+        "tests/simulation/test_locks.py::"
+        "test_a_leader_that_sees_only_part_of_a_queue_names_no_holder",
         Edit("shardkv.group.server.locks", "if not queue.is_complete:", "if False:"),
     ),
     (

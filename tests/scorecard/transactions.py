@@ -461,7 +461,7 @@ def rows() -> list[Row]:
         Row("T13", "the home shard forgets before all participants finish",
             forget_before_finish, TXN_CHECKS, txn_model()),
         Row("T14", "a missing response is treated as a rejection",
-            treat_timeout_as_rejection, TXN_CHECKS, txn_model()),
+            treat_timeout_as_rejection, TXN_CHECKS, txn_model(63)),
         Row("T15", "a replanned transaction reuses its sequence number",
             replan_with_same_id,
             ("test",), tests("tests/shardkv/client/txn/test_cross_group_model.py::"

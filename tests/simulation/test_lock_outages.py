@@ -228,9 +228,12 @@ def test_the_end_of_a_lease_deletes_all_its_keys(monkeypatch: pytest.MonkeyPatch
             for first in range(0, 600, 100):
                 await asyncio.gather(*[lease.put(f"l/{first + n}", "x") for n in range(100)])
             closing = asyncio.ensure_future(lease.close())
-            while not closing.done():
-                assert await one.get("unrelated") is None
+            reads = []
+            while not closing.done():  # These do not wait for each other, so some meet the peak.
+                reads.append(asyncio.ensure_future(one.get("unrelated")))
+                await asyncio.sleep(0.001)
             await closing
+            assert set(await asyncio.gather(*reads)) == {None}
         assert [row async for row in other.list("l/")] == []
 
     run_scenario(scenario)

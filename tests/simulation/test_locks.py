@@ -158,6 +158,20 @@ def test_leader_reports_lock_queue_status() -> None:
     run_scenario(scenario)
 
 
+def test_a_leader_that_sees_only_part_of_a_queue_names_no_holder(monkeypatch) -> None:
+    monkeypatch.setattr("shardkv.group.server.locks.KEYS_MAX", 2)
+
+    async def scenario(_: SimCluster, clerks: list[AsyncStore]) -> None:
+        one, queue = clerks[0], b"{q}/lock/"
+        holder, second, third = [queue + digit * 32 for digit in (b"3", b"1", b"2")]
+        for claim in (holder, second, third):
+            await one.put(claim, "x", ttl=60)
+
+        assert await one._internals.queue_status(queue, second, 1) is QueueStatus.UNKNOWN
+
+    run_scenario(scenario)
+
+
 def _servers(cluster: SimCluster) -> list[GroupServer]:
     assemblies = [node.assembly for node in cluster.nodes.values()]
     return [s for each in assemblies if each is not None for s in each.service.groups.values()]

@@ -21,7 +21,9 @@ from shardkv.common.routing import SlotRouting
 from shardkv.errors import SessionError
 from shardkv.group.statemachine.epochs import CLOCK_MICROSECONDS_MIN
 from shardkv.node.index_suspension import IndexSuspender
+from shardkv.protocol.indexes import IndexState
 from shardkv.records.indexes import duplicates
+from shardkv.records.indexes.builds import PrefixIndexes
 from shardkv.records.indexes.reports import measure_indexes
 from tests.support.one_node import in_virtual_time
 from tests.support.recovery_cluster import G1, G2, G3, NSHARDS, World, disable_raft_invariants
@@ -250,6 +252,10 @@ async def test_a_build_that_began_before_the_loss_cannot_end_with_lost_fingerpri
         async with scene.suspending_late():
             await scene.recover()
             may_continue.set()
+            await asyncio.sleep(3)
+            catalog = PrefixIndexes(scene.kv._internals, b"user/", 5)
+            (index,) = (await catalog._read_copies(waits_for_losses=False)).indexes
+            assert index.state is not IndexState.READY
 
     async def verify_once(*arguments):
         losing.append(asyncio.ensure_future(verify_and_lose_the_guards(*arguments)))
