@@ -540,6 +540,8 @@ class LevelDB:
 
     def reclaim(self) -> None:
         """Free the space of deleted rows on a nearly full disk. See `Reclaimer.reclaim`."""
+        if not self._is_closing and not self._reclaimer.is_compacting:
+            self.views.free_old_tables()  # They may take the space that a compaction needs.
         self._reclaimer.reclaim()
         self.reclaim_files()
 

@@ -88,7 +88,7 @@ class Reclaimer:
         self._worker: Worker | None = None
         self.is_closing = False
         """Whether `close` was called, after which long jobs should end early."""
-        self._is_compacting = False
+        self.is_compacting = False
         self._write_lock = Lock()  # no compaction starts between the test of that flag and a write
         self._reclaiming = False
         self._reclaim_from = 0.0  # the earliest time for the next `reclaim`
@@ -104,7 +104,7 @@ class Reclaimer:
     def write_batch(self, batch: "WriteBatch") -> None:
         """Write a batch on the writer thread, so that it is safe to flush during a compaction."""
         with self._write_lock:
-            if self._is_compacting:
+            if self.is_compacting:
                 batch.delete(ANCHOR_KEY)
             batch.write()
 
@@ -163,11 +163,11 @@ class Reclaimer:
         while not self.is_closing and perf_counter() < until and self._is_flush_pending():
             sleep(FLUSH_POLL_SECONDS)
         with self._write_lock:
-            self._is_compacting = True
+            self.is_compacting = True
         try:
             self._db.compact_range(start=lo, stop=hi)
         finally:
-            self._is_compacting = False
+            self.is_compacting = False
 
     def _is_flush_pending(self) -> bool:
         try:

@@ -98,6 +98,11 @@ class OpenViews:
         self._has_released = True
         self._open.remove(view)
 
+    def free_old_tables(self) -> None:
+        """Delete the tables that other iterators have retained, unless a view needs them too."""
+        self._has_released |= not self._open
+        self.check()
+
     def close(self) -> None:
         """Revoke the views that are still open, before the database is closed."""
         if self._timer is not None:

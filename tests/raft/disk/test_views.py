@@ -5,12 +5,14 @@ import asyncio
 import shutil
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
+from math import inf
 from types import SimpleNamespace
 
 import pytest
 
 from raft.disk import leveldb_views
 from raft.disk.leveldb_options import MIB
+from raft.disk.leveldb_reclaim import Reclaimer
 from raft.disk.leveldb_views import HEADROOM_BYTES, PAGE_ROWS, must_revoke
 from raft.errors import SnapshotRevoked
 from tests.support.batch_files import ALL, SMALL, batch_files, database, deletes, rows, store
@@ -151,6 +153,26 @@ def test_old_tables_are_deleted_after_a_view_closes_without_further_writes(tmp_p
             async with asyncio.timeout(30):
                 while disk.views.old_tables():  # noqa: ASYNC110 - nothing announces it
                     await asyncio.sleep(0.001)
+
+    asyncio.run(main())
+
+
+def test_a_full_disk_deletes_the_tables_that_a_scan_has_retained(tmp_path, monkeypatch):
+    """No compaction fits while they are there, and no write comes that would cause a flush."""
+    monkeypatch.setattr(Reclaimer, "working_bytes", lambda _: inf)
+
+    async def main():
+        async with database(tmp_path, rows(NUMBERS), options=INLINE) as disk:
+            scan = disk.range(*ALL)
+            next(scan)
+            await replace_all_files(disk)
+            scan.close()
+            assert disk.views.old_tables()
+
+            disk.reclaim()
+
+            await disk.space._in_background(lambda: None)
+            assert not disk.views.old_tables()
 
     asyncio.run(main())
 
