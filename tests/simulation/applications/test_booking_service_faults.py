@@ -185,7 +185,7 @@ MISTAKES = {
         "jobs[key] = Job(visible_at=datetime.now(UTC))\n\n    kv.transact(reserve)",
         "return True\n\n    if kv.transact(reserve): jobs[key] = Job(visible_at=datetime.now(UTC))",
     ),
-    "two workers held a job": ("queue", "now + attempts * VISIBILITY_TIMEOUT", "now"),
+    "two workers held a job": ("queue", "attempts * VISIBILITY_TIMEOUT", "timedelta(seconds=0.1)"),
     "a wrong balance": ("queue", "if jobs.delete(key):", "if jobs.delete(key) or True:"),
     "the check returned False": (  # The job of the worker that never returns stays hidden.
         "queue",
