@@ -125,6 +125,8 @@ def test_longest_idle_channel_is_closed_first_and_reconnects(monkeypatch):
 
     async def scenario():
         async with serving() as port:
+            # The port records when connections are used once a thread has resolved its address.
+            await until(lambda: port.connections._used_at is not None)
             channels = [await port.channel() for _ in range(4)]
             for index in (0, 1, 2, 0, 3):
                 await Stub(channels[index])(*GET)
