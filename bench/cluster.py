@@ -14,6 +14,7 @@ import subprocess
 import sys
 import tempfile
 import time
+import urllib.error
 import urllib.request
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
@@ -33,6 +34,16 @@ accompanies it."""
 CLUSTERS_MAX: Final = 100
 RESERVATION_PORT: Final = 98
 """Distance from a cluster's base port to the port whose socket reserves the block."""
+
+
+def fetch(request: str | urllib.request.Request, context: ssl.SSLContext | None) -> bytes:
+    """Return the body of a response. An error status raises `HTTPError`, which is an `OSError`."""
+    try:
+        with urllib.request.urlopen(request, timeout=10, context=context) as response:
+            return bytes(response.read())
+    except urllib.error.HTTPError as error:
+        error.close()
+        raise
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,8 +100,7 @@ class Running:
         host, _, port = self.endpoints[number].rpartition(":")
         url = f"{'https' if self.tls_ca else 'http'}://{host}:{int(port) + 2}{path}"
         context = ssl.create_default_context(cafile=self.tls_ca) if self.tls_ca else None
-        with urllib.request.urlopen(url, timeout=10, context=context) as answer:
-            return bytes(answer.read())
+        return fetch(url, context)
 
     def leader(self, gid: int = 1) -> int:
         """Wait until a group has a leader, and return the leader's node number."""

@@ -25,7 +25,7 @@ from random import Random
 from typing import Any, ClassVar, Final, NamedTuple
 
 from bench.builds import ETCD_PROGRAM, BenchmarkError, Build
-from bench.cluster import Running, cluster, delayed_cluster, reserved_ports
+from bench.cluster import Running, cluster, delayed_cluster, fetch, reserved_ports
 from bench.delay_proxy import PROXY_HOST, delay_proxy
 from shardkv import aio
 from shardkv.settings.tls import TlsFiles
@@ -153,8 +153,7 @@ class Cluster(ABC):
     ) -> Any:
         data = None if body is None else json.dumps(body).encode()
         request = urllib.request.Request(self.url(node) + path, data, dict(headers or {}))
-        with urllib.request.urlopen(request, timeout=10, context=self._context) as response:
-            return json.load(response)
+        return json.loads(fetch(request, self._context))
 
 
 class Shardkv(Cluster):
