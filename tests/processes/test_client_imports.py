@@ -29,7 +29,12 @@ assert run(["put", "imports/cli", "1", "--endpoints", sys.argv[1]]) == 0
 assert run(["get", "imports/cli", "--endpoints", sys.argv[1]]) == 0
 """
 # A client that waits for half a second, as on a busy machine, loads the diagnostics.
-BEGIN = "import sys, shardkv.diagnosis.missing_nodes as w; w.GRACE_SECONDS = 60\n"
+# The imitation of macOS has already imported `shutil`.
+BEGIN = """
+import sys
+sys.modules.pop("shutil", None)
+import shardkv.diagnosis.missing_nodes as w; w.GRACE_SECONDS = 60
+"""
 END = "print('', *sys.modules, sep='\\n')"
 
 UNWANTED = (
