@@ -490,7 +490,7 @@ class Commit(NamedTuple):
         """
         writes: list[BatchWrite] = []
         for write in self.parts[0].writes:
-            if not isinstance(write, BatchWrite) or write.key.startswith(INDEX_ROWS):
+            if isinstance(write, Addition) or write.key.startswith(INDEX_ROWS):
                 break
             writes.append(write)
         return tuple(writes)
@@ -1004,7 +1004,7 @@ def check_transaction(
             last_checks, checks_length = checks, _check_checks(checks)
         length += checks_length
         for write in writes:
-            if isinstance(write, BatchWrite):
+            if not isinstance(write, Addition):
                 _, key, value, if_version, ttl_ms = write
                 if len(value) > VALUE_BYTES_MAX:
                     raise ValueTooLong(len(value))

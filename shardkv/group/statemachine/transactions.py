@@ -178,7 +178,7 @@ def cannot_fail(
 def are_blind(writes: Sequence[BatchWrite | Addition]) -> bool:
     """Return whether all writes are unconditional puts or deletes that keep no TTL."""
     for write in writes:
-        if not isinstance(write, BatchWrite) or write.op is _APPEND:
+        if isinstance(write, Addition) or write.op is _APPEND:
             return False
         if write.if_version is not None or write.ttl_ms == KEEP_TTL_MS:
             return False
