@@ -198,6 +198,34 @@ def test_interpreted_subclasses_of_compiled_classes_are_opted_in() -> None:
     assert forbidden_subclasses(modules, compiled_modules()) == []
 
 
+@pytest.mark.slow
+@pytest.mark.gate
+def test_no_compiled_module_tests_for_a_named_tuple_that_has_a_subclass() -> None:
+    """mypyc compares the exact type there, so an instance of the subclass would not match."""
+    pattern = r"(?m)^class (\w+)\((\w+)"
+    tuples = {
+        name
+        for file in compiled()
+        for name, base in re.findall(pattern, file.read_text())
+        if base == "NamedTuple"
+    }
+    bases = {
+        base
+        for path in sources("shardkv/protocol", "shardkv/client", "shardkv/group", "raft/core")
+        for _, base in re.findall(pattern, (ROOT / path).read_text())
+    }
+    tested = {
+        name
+        for file in compiled()
+        for node in ast.walk(ast.parse(file.read_text()))
+        if isinstance(node, ast.Call) and ast.unparse(node.func) == "isinstance"
+        for name in re.findall(r"\w+", ast.unparse(node.args[1]))
+    }
+
+    assert "BatchWrite" in tuples & bases and "Addition" in tested
+    assert not tuples & bases & tested
+
+
 def native_classes_with_interpreted_bases(source: str, compiled: Container[str]) -> list[str]:
     """Name the classes that need `@mypyc_attr(native_class=False)` and lack it.
 

@@ -51,9 +51,10 @@ def with_keys_of_its_shard(command):
     if isinstance(command, Mutation):
         return command._replace(key=command.key + suffix)
     if isinstance(command, Batch):
-        return command._replace(writes=[w._replace(key=w.key + suffix) for w in command.writes])
+        writes = tuple(w._replace(key=w.key + suffix) for w in command.writes)
+        return command._replace(writes=writes)
     rows = [(key + suffix if key[:1] == b"d" else key, row) for key, row in command.rows]
-    return command._replace(rows=rows)
+    return command._replace(rows=tuple(rows))
 
 
 def replay(gid, log, rng, seen):
