@@ -420,6 +420,8 @@ class ShardSessions[E]:
                 if seq is not None:
                     write.session, write.seq = session, seq
                     return True
+        if self._count_sessions(engine) >= SESSIONS_PER_SHARD_MAX:
+            return False
         if (spare := self._pop_spare()) is None:
             return False
         self.reclaim(spare, engine)
