@@ -21,7 +21,7 @@ PRECONDITIONS = {
     679: {"node re-added with new id"},
     5: {"node re-added with new id"},
     534378921: {"learner promoted"},
-    1004: {"replica replaced", "uncommitted tail overwritten"},
+    1005: {"replica replaced", "uncommitted tail overwritten"},
     3686491685: {"point: a snapshot instead of the log"},
     910000406: {"node re-added with new id"},
     622: {"snapshot sent"},

@@ -110,7 +110,7 @@ def longest_waits(clients, *, groups=3, seconds=0.5, seed=1, index=None):
 @pytest.mark.slow
 @pytest.mark.parametrize("write", [put, transfer, delete_prefix, expire], ids=lambda f: f.__name__)
 def test_a_write_passes_a_stream_of_range_readers(write):
-    assert max(longest_waits({snapshot: 6, write: 1}).values()) < 2
+    assert max(longest_waits({snapshot: 10, write: 1}).values()) < 2
 
 
 @pytest.mark.slow
@@ -147,7 +147,7 @@ def test_a_function_of_three_seconds_commits_at_its_second_attempt(groups):
 
 
 @pytest.mark.release
-@pytest.mark.parametrize("clients", [{snapshot: 6, put: 1}, {slow(0.1): 1, put: 3}])
+@pytest.mark.parametrize("clients", [{snapshot: 10, put: 1}, {slow(0.1): 1, put: 3}])
 def test_these_loads_starve_without_reservations(clients, monkeypatch):
     monkeypatch.setattr(RangeFairness, "is_relevant", lambda self, command: False)
 
