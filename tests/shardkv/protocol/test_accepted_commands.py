@@ -86,6 +86,7 @@ def reencoded(data):
 
 
 @pytest.mark.slow
+@pytest.mark.patches  # The compiled encoder does not write back a format number of True or 1.0.
 def test_the_previous_release_accepts_the_same_commands(tmp_path):
     commands = [msgpack.packb(row) for row in rows(FORMATS)]
     version_of(RELEASE_0_9, tmp_path)
@@ -97,9 +98,6 @@ def test_the_previous_release_accepts_the_same_commands(tmp_path):
     (theirs := msgpack.Unpacker()).feed(output)
     accepted = 0
     for data, expected in zip(commands, theirs, strict=True):
-        ours = reencoded(data)
-        if ours != expected:  # The compiled build writes True as 1 in a field for an integer.
-            assert ours and expected and b"\xc3" in expected, data[:200]
-            assert msgpack.unpackb(ours) == msgpack.unpackb(expected), data[:200]
+        assert reencoded(data) == expected, data[:200]
         accepted += expected is not None
     assert 1000 < accepted < len(commands) / 2
