@@ -211,7 +211,7 @@ def test_no_compiled_module_tests_for_a_named_tuple_that_has_a_subclass() -> Non
     }
     bases = {
         base
-        for path in sources("shardkv/protocol", "shardkv/client", "shardkv/group", "raft/core")
+        for path in sources(*MAY_IMPORT)
         for _, base in re.findall(pattern, (ROOT / path).read_text())
     }
     tested = {

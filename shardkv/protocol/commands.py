@@ -294,6 +294,8 @@ class Removal(BatchWrite):
     Only a transaction without a ticket or an idempotency key may contain one. Its result has two
     details. The first is the version of its tombstone, or 0 if the key is not tracked
     (`statemachine/key_history.py`). The second is 1 if the key existed, and otherwise 0.
+
+    In the compiled build, `isinstance(removal, BatchWrite)` is false, so test for `Addition`.
     """
 
     __slots__ = ()

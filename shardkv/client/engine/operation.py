@@ -421,7 +421,7 @@ class ShardSessions[E]:
                     write.session, write.seq = session, seq
                     return True
         if self._count_sessions(engine) >= SESSIONS_PER_SHARD_MAX:
-            return False
+            return False  # Otherwise, a blocked engine would take each new spare session.
         if (spare := self._pop_spare()) is None:
             return False
         self.reclaim(spare, engine)
