@@ -14,6 +14,11 @@ PERIOD_SECONDS: Final = 1.0
 SOURCE_SHARE: Final = 0.5
 """A source is light while it asks for less than this part of an equal share."""
 TOTAL_SHARE: Final = 0.1
+REQUEST_SHARE: Final = 0.25
+"""One request gets at most this part of what remains for light sources in the period.
+
+A busy client that has throttled itself may look light, and must leave room for smaller requests.
+"""
 
 
 class LightSources:
@@ -42,7 +47,7 @@ class LightSources:
         allowed = capacity * min(SOURCE_SHARE / sources, TOTAL_SHARE)
         if max(asked, self._previous.get(source, 0)) > allowed:
             return False
-        if self._granted + cost > TOTAL_SHARE * capacity:
+        if cost > REQUEST_SHARE * (TOTAL_SHARE * capacity - self._granted):
             return False
         self._granted += cost
         return True

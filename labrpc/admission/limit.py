@@ -141,6 +141,10 @@ class ConcurrencyLimit:
         """
         if not self._finished and started_at > self._round_started_at:
             self._round_started_at = started_at  # Idle time says nothing about throughput.
+        if cost > self.cost and now - started_at <= self.acceptable_latency:
+            # The cost may be a worst case, such as that of deleting a range that turns out to be
+            # empty. If it counted in full, it would raise the limit for seconds.
+            cost = int(self.cost)
         self._finished += cost
         self._total_seconds += cost * (now - started_at)
         if is_late:

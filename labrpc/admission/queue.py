@@ -271,9 +271,9 @@ class AdmissionQueue:
     def _is_light(self, cost: int, caller: Caller, now: float) -> bool:
         if caller.source is None:
             return False
-        throughput = self.limit.usual_throughput
-        is_light = self._light_sources.record(caller.source, cost, throughput, now)
-        return is_light and cost <= LIGHT_COST and caller.priority == NORMAL
+        may_skip = cost <= LIGHT_COST and caller.priority == NORMAL  # Others use up no share.
+        throughput = self.limit.usual_throughput if may_skip else 0.0
+        return self._light_sources.record(caller.source, cost, throughput, now)
 
     def _prefers_newest(self) -> bool:
         return self._loop.time() - self._canceled_at < PRESSURE_SECONDS

@@ -240,6 +240,15 @@ def test_the_limit_follows_a_lasting_loss_of_capacity():
     assert server.serve(20, demand=4000, rate=500, timeout=0.5) <= 500 * 0.25
 
 
+def test_a_request_whose_cost_was_overestimated_does_not_raise_the_limit():
+    server = Server(is_lagging=True)
+    usual = server.serve(30, demand=125, rate=500)
+    assert server.limit.is_engaged
+    server.limit.record(20 * usual, server.time, server.time + 0.12, 0, is_late=False)
+
+    assert server.limit.cost < 1.2 * usual
+
+
 def test_a_slow_disk_does_not_limit_patient_callers():
     server = Server(is_lagging=False)
     server.serve(20, demand=2000, rate=50_000, fixed=0.8)
@@ -302,7 +311,16 @@ def test_a_busy_source_is_not_light_until_it_has_paused():
     assert sources.record("busy", 1, 1000, now=3.0)
 
 
+def test_a_source_that_barely_counts_as_light_leaves_room_for_a_lighter_one():
+    sources = LightSources()
+
+    assert sum(sources.record("throttled", 10, 1000, now=0.0) for _ in range(10)) == 7
+    assert sources.record("light", 2, 1000, now=0.5)
+
+
 def test_new_connections_together_get_only_the_share_of_light_sources():
     sources = LightSources()
 
-    assert sum(sources.record(n, 1, 1000, now=0.0) for n in range(400)) == TOTAL_SHARE * 1000
+    granted = sum(sources.record(n, 1, 1000, now=0.0) for n in range(400))
+
+    assert 0.9 * TOTAL_SHARE * 1000 < granted <= TOTAL_SHARE * 1000
