@@ -352,7 +352,7 @@ INVARIANTS: Final[Mapping[str, str]] = {
     ),
     # Traffic spikes, in dedicated runs on nodes with a finite CPU (`spikes/`). The capacity is the
     # throughput of closed-loop clients, and a spike offers four times as much.
-    "O1": "during a spike, requests succeed at 80% of the capacity or more",
+    "O1": "during a spike, requests succeed at 80% of the capacity (70% across groups) or more",
     "O2": (
         "from 3 s after the load falls to half of the capacity, 99% of the requests that start "
         "in each second succeed"

@@ -26,6 +26,7 @@ class Load:
     light_rate: float = 10.0
     """The light client's requests per second, which must be well below an equal share."""
     light_success_min: float = 0.99
+    goodput_min: float = 0.8
     is_burst: bool = False
     """Whether all requests start at the same instant."""
     has_bulk_work: bool = False
@@ -39,7 +40,9 @@ LOADS: Final[Mapping[str, Load]] = {
     "ttl": Load(ttl=600.0),
     "reads": Load(request="get"),
     "transactions": Load(request="transaction"),
-    "cross-group": Load(request="transaction", groups=2, concurrency=24),
+    # The capacity is a third of that for puts, so the light client and the locks take a tenth of
+    # it. Another tenth goes to transactions whose last step ends just after their timeout.
+    "cross-group": Load(request="transaction", groups=2, concurrency=24, goodput_min=0.7),
     "one-client": Load(clients=1),
     # An equal share is under one request per timeout, so the queue cannot tell who is light.
     "many-clients": Load(clients=200, light_rate=0.5, light_success_min=0.8),

@@ -8,7 +8,6 @@ from typing import Final, NamedTuple
 from simulator.observer import InvariantBroken
 from simulator.spikes.loads import Load
 
-GOODPUT_MIN: Final = 0.8
 SUCCESS_MIN: Final = 0.99
 RECOVERY_SECONDS_MAX: Final = 3.0
 BACKLOG_TIMEOUTS_MAX: Final = 4
@@ -82,7 +81,7 @@ class Report:
             rows.append(_none("O9", "failed bulk operations", ", ".join(self.bulk_failures)))
         elif not load.is_burst:  # these two count in busy requests, which bulk work would distort
             limit = BACKLOG_TIMEOUTS_MAX * load.timeout
-            rows.append(_at_least("O1", "goodput / capacity", self.goodput, GOODPUT_MIN))
+            rows.append(_at_least("O1", "goodput / capacity", self.goodput, load.goodput_min))
             rows.append(_at_most("O7", "work held by a node", self.backlog_seconds, limit))
         return sorted(rows)
 
