@@ -100,9 +100,9 @@ def monitoring(cli: Callable[..., ProgramResult]) -> Iterator[StatusMonitor]:
     assert not monitor.false_alarms, "\n".join(monitor.false_alarms)
 
 
-def check_logs(directories: Iterable[Path]) -> None:
+def check_logs(directories: Iterable[Path], *expected: str) -> None:
     """Fail on every error in the nodes' logs, and on warnings that match no expected pattern."""
-    patterns, unexpected = COMMON_WARNINGS, []
+    patterns, unexpected = COMMON_WARNINGS + expected, []
     for directory in directories:
         logs = list(directory.rglob("node.log*"))
         assert logs, f"{directory} has no log"

@@ -65,4 +65,5 @@ def test_a_loaded_shared_store_grows_into_a_cluster(
         first_node.wait()
         clients.verify()
         clients.check_lock()
-        check_logs(directories)
+        # The command that adds the first operator is anonymous, and waits until nodes reject it.
+        check_logs(directories, r"rejected .*\[unauthenticated\]")
