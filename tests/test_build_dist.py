@@ -1,5 +1,6 @@
 """Tests for the safeguards of `make dist`. The whole command is a release suite."""
 
+import runpy
 import subprocess
 import sys
 import tarfile
@@ -9,6 +10,15 @@ import pytest
 
 from tools import build_dist
 from tools.build_dist import DistError, check_sdist_contents, export_commit, run
+
+
+def test_the_client_distribution_has_no_server_code() -> None:
+    root = Path(__file__).parents[1]
+    files = runpy.run_path(str(root / "client/hatch_build.py"))["sources"](root)
+    server = ("raft/core", "raft/disk", "shardkv/group", "shardkv/node", "shardkv/upgrade")
+
+    assert Path("shardkv/sync.py") in files
+    assert [file for file in files if file.as_posix().startswith(server)] == []
 
 
 def test_only_committed_content_is_exported(
