@@ -110,6 +110,10 @@ BUGS: dict[str, tuple[Callable[[pytest.MonkeyPatch], None], tuple[str, ...]]] = 
         Edit(AUTHORIZED_STORE, "require(DELETE_PREFIX, key_range(", "require(LIST, key_range("),
         (*RESTRICTED, "http"),
     ),
+    "a download is denied if its file is replaced and collected while it opens": (
+        Edit(AUTHORIZED_STORE, "key is None and not await reader._is_current()", "False"),
+        (*UPLOADS, "users", "grpc"),
+    ),
     "a range delete over HTTP or gRPC is authorized by its start": (
         Edit(AUTHORIZED_STORE, "key_range(start, end, all_keys).prefix", "start"),
         (*RESTRICTED, "grpc"),
