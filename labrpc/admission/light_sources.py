@@ -17,7 +17,8 @@ TOTAL_SHARE: Final = 0.1
 REQUEST_SHARE: Final = 0.25
 """One request gets at most this part of what remains for light sources in the period.
 
-A busy client that has throttled itself may look light, and must leave room for smaller requests.
+A busy client that has throttled itself can count as light. Without this limit, its larger requests
+would use up the share that the other light sources need.
 """
 
 

@@ -271,7 +271,9 @@ class AdmissionQueue:
     def _is_light(self, cost: int, caller: Caller, now: float) -> bool:
         if caller.source is None:
             return False
-        may_skip = cost <= LIGHT_COST and caller.priority == NORMAL  # Others use up no share.
+        # Every request counts toward its source's load. A throughput of 0 keeps one that may not
+        # skip the queue from using the share of the light sources.
+        may_skip = cost <= LIGHT_COST and caller.priority == NORMAL
         throughput = self.limit.usual_throughput if may_skip else 0.0
         return self._light_sources.record(caller.source, cost, throughput, now)
 

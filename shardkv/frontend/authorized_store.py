@@ -344,7 +344,9 @@ class AuthorizedFiles:
         reader = await opening  # no chunk is read yet, so there is nothing to close
         if ALL not in self._store.permissions.reads:
             key = await reader.written_as()
-            if key is None and not await reader._is_current():  # It has just been collected.
+            if key is None and not await reader._is_current():
+                # The file was replaced and its record collected. The new head is authorized in
+                # turn, and a forged head is still current, so it is denied below.
                 return await self._open_authorized(opening)
             if key is None or not self._store.permissions.may_read(key):
                 raise denial_error(self._store.permissions.name, "read this file")

@@ -311,7 +311,7 @@ def test_a_busy_source_is_not_light_until_it_has_paused():
     assert sources.record("busy", 1, 1000, now=3.0)
 
 
-def test_a_source_that_barely_counts_as_light_leaves_room_for_a_lighter_one():
+def test_a_source_that_barely_counts_as_light_does_not_use_up_the_share():
     sources = LightSources()
 
     assert sum(sources.record("throttled", 10, 1000, now=0.0) for _ in range(10)) == 7
