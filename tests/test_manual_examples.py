@@ -65,7 +65,8 @@ def check_under_faults(function, seeds):
 
 @pytest.mark.release
 @pytest.mark.parametrize("name", PROGRAMS)
-def test_a_program_works_and_survives_faults(name, monkeypatch):
+def test_a_program_works_and_survives_faults(name, monkeypatch, tmp_path):
+    monkeypatch.chdir(tmp_path)  # Some programs write files.
     monkeypatch.setenv("SHARDKV_ENDPOINTS", "simulated.invalid:7400")  # as the fixture does
     check_under_faults(lambda _: exec(PROGRAMS[name], {"__name__": __name__}), range(10))
 
