@@ -96,6 +96,8 @@ from raft.ports import LazyWrite, Write
 
 __all__ = ["DATA_OPTIONS", "LOG_OPTIONS", "LevelDB", "LevelDBOptions"]
 
+RECLAIM_SECONDS: Final = 5.0
+"""The disk counts as nearly full for this long after a call of `reclaim`."""
 GROWTH_BYTES: Final = MIB
 DIRECTORY_POLL_SECONDS: Final = 0.1
 UNWRITTEN_ROWS_MAX: Final = 256
@@ -538,8 +540,10 @@ class LevelDB:
         """Return the approximate size of a key range on disk. Recent writes may not be included."""
         return self._reclaimer.size(lo, hi) + self._large.size(lo, hi)
 
-    def reclaim(self) -> None:
+    def reclaim(self, nodes: int = 1) -> None:
         """Free the space of deleted rows on a nearly full disk. See `Reclaimer.reclaim`."""
+        self._reclaimer.nodes = nodes
+        self._reader.avoid_iterator(RECLAIM_SECONDS)
         if not self._is_closing and not self._reclaimer.is_compacting:
             self.views.free_old_tables()  # They may take the space that a compaction needs.
         self._reclaimer.reclaim()

@@ -28,12 +28,12 @@ def fill_batch(
         yields: Whether to let other threads run from time to time.
 
     Returns:
-        The approximate size of the batch in the WAL, and its number of deletes.
+        The approximate size of the batch in the WAL, and the part of it that deletes take.
     """
     own_files, samples = large.files_by_key, large.batch_files.samples
     inline_below = large.bulk_threshold if large.is_loading or retired else large.batch_threshold
     shared: dict[bytes, bytes] = {}
-    size, deletes = RECORD_BYTES, 0
+    size, deleted = RECORD_BYTES, 0
     for number, (key, value) in enumerate(rows, 1):
         size += len(key) + RECORD_BYTES
         if key in own_files or key in samples:
@@ -41,7 +41,7 @@ def fill_batch(
         shared.pop(key, None)
         if value is None:
             delete(key)
-            deletes += 1
+            deleted += len(key) + RECORD_BYTES
         elif value >= REFERENCE_PREFIX and value.startswith(REFERENCE_PREFIX):
             size += large.put(key, value, put)
         elif len(value) < inline_below:
@@ -58,4 +58,4 @@ def fill_batch(
     for file in retired:
         large.retire(file, delete)
     large.sync()
-    return size, deletes
+    return size, deleted

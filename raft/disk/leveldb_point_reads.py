@@ -85,6 +85,11 @@ class PointReader:
             self._iterator.close()
             self._iterator = None
 
+    def avoid_iterator(self, seconds: float) -> None:
+        """Use `DB.get` for this long, so that compactions can delete their inputs at once."""
+        self._iterator_from = max(self._iterator_from, perf_counter() + seconds)
+        self.release_iterator()
+
     def remove_obsolete_files(self) -> None:
         """Delete the value files that neither a row nor a view refers to."""
         self.release_iterator()  # It has no view, and may still see references to the files.

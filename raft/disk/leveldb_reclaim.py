@@ -6,6 +6,11 @@ a thread therefore compacts the range piece by piece. If the disk is nearly full
 compacted (`reclaim`), because clients cannot write then, and without writes LevelDB would never
 compact again.
 
+**Deletes take space before they free any.** A tombstone is as large as its key, so a mass delete of
+small values could fill such a disk. While space is short, enough tombstones therefore start a
+compaction at once, and batches wait for it before they take its space (`wait_for_space`). They wait
+only for a running compaction, so deletes still make progress on a disk where none fits.
+
 **A flush during a manual compaction can lose rows.** LevelDB puts a flushed table directly into
 level 1 or 2 if it overlaps no table there, but ignores the output of the running compaction. The
 inputs of a manual compaction can have a gap between them, which its output covers. A table flushed
@@ -44,6 +49,12 @@ PIECE_BYTES: Final = 64 * MIB
 """The amount that `reclaim` compacts at a time. `close` waits for the current piece."""
 RECLAIM_TIME_FRACTION: Final = 0.1
 """Maximum fraction of the time that `reclaim` may run."""
+URGENT_BYTES: Final = 4 * MIB
+"""If space is short, this many bytes of tombstones start `reclaim` without delay."""
+SHORT_BYTES: Final = 128 * MIB
+"""Space is short if a compaction would leave less than this."""
+BATCHES_BYTES: Final = 32 * MIB
+"""The space for the two batches that may precede the next `reclaim`, and for their flush."""
 FLUSH_POLL_SECONDS: Final = 0.02
 FLUSH_WAIT_SECONDS_MAX: Final = 60.0
 """Bounds the wait for a flush that has failed."""
@@ -90,11 +101,13 @@ class Reclaimer:
         """Whether `close` was called, after which long jobs should end early."""
         self.is_compacting = False
         self._write_lock = Lock()  # no compaction starts between the test of that flag and a write
+        self.nodes = 1
+        """The number of nodes that share the volume's free space, and may compact together."""
         self._reclaiming = False
         self._reclaim_from = 0.0  # the earliest time for the next `reclaim`
-        self._reclaimed = 0  # the value of `deletes` when `reclaim` last started
-        self.deletes = 1
-        """The number of deletes written. It starts at 1 to account for earlier processes."""
+        self._reclaimed = 0  # the value of `deleted_bytes` when `reclaim` last started
+        self.deleted_bytes = 1
+        """The size of all tombstones written. It starts at 1 to account for earlier processes."""
 
     def size(self, lo: bytes, hi: bytes) -> int:
         """Return the approximate size of a key range in the tables, excluding recent writes."""
@@ -180,18 +193,20 @@ class Reclaimer:
         """Compact the whole database piece by piece, to free everything deleted since last time.
 
         Call this repeatedly while the disk is nearly full. It rewrites every table, so it runs only
-        if something was deleted, and for at most a tenth of the time. It also does nothing if it
-        could fill the disk, because there is too little free space or an open snapshot would retain
-        the old tables.
+        if something was deleted and there is space for that. Unless it is urgent, it also runs for
+        at most a tenth of the time, and not while a view would retain the old tables. An urgent one
+        leaves it to `OpenViews` to revoke them.
         """
-        if self._reclaiming or self.is_closing or perf_counter() < self._reclaim_from:
-            return
-        if not self._can_rewrite():
+        if self._reclaiming or self.is_closing or not self._can_rewrite():
             return
         self._submit_buffer()
-        if self.deletes == self._reclaimed:
+        deleted = self.deleted_bytes - self._reclaimed
+        is_urgent = deleted >= URGENT_BYTES and not self._can_rewrite(SHORT_BYTES)
+        is_due = deleted > 0 and perf_counter() >= self._reclaim_from and not self.has_views()
+        if not (is_urgent or is_due):
             return
-        self._reclaiming, self._reclaimed = True, self.deletes
+        self._reclaiming = True
+        self._reclaimed += deleted
         log.info("compacting to reclaim deleted space", extra={"database": self._path.name})
         started = perf_counter()
 
@@ -200,38 +215,41 @@ class Reclaimer:
             now = perf_counter()
             self._reclaim_from = now + (now - started) / RECLAIM_TIME_FRACTION
 
-        def begin(_: BaseException | None) -> None:
-            if self.is_closing:
-                self._reclaiming = False
-            else:
-                self.compaction_worker().submit(lambda: self._run_guarded(self._compact_all), done)
+        compact = partial(self._compact_all, is_urgent=is_urgent)
+        self.compaction_worker().submit(lambda: self._run_guarded(compact), done)
 
-        self._writer.submit(lambda: None, begin)  # runs after the submitted batches
+    def wait_for_space(self) -> None:
+        """Block the writer thread while a batch could take the space that `reclaim` needs."""
+        while self._reclaiming and not self.is_closing and not self._can_rewrite(BATCHES_BYTES):
+            sleep(FLUSH_POLL_SECONDS)
 
-    def _can_rewrite(self) -> bool:
+    def _can_rewrite(self, margin: int = 0) -> bool:
         if not self.can_create_files():
             return False
-        return not self.has_views() and shutil.disk_usage(self._path).free >= self.working_bytes()
+        return shutil.disk_usage(self._path).free // self.nodes >= max(self._step_bytes()) + margin
 
     def working_bytes(self) -> int:
-        """Return the most that a flush and a compaction write before they delete anything.
+        """Return the most that flushes and compactions write before they delete anything."""
+        return 0 if self.is_closing else sum(self._step_bytes())
+
+    def _step_bytes(self) -> tuple[int, int, int]:
+        """Return the largest output of a flush, of a compaction of level 0, and of any other.
 
         Tables of level 0 overlap each other, so one compaction may rewrite all of them, the next
         flushed table, and level 1. Any other compaction takes at most a piece.
         """
-        if self.is_closing:
-            return 0
         upper = lower = 0
         for level, mib in _LEVEL_SIZE.findall(self._db.get_property(b"leveldb.stats") or b""):
             if int(level) <= 1:
                 upper += int(mib) * MIB
             else:
                 lower += int(mib) * MIB
-        return 2 * wal_bytes(self._path) + upper + min(lower, PIECE_BYTES)
+        wal = wal_bytes(self._path)
+        return wal, wal + upper, min(lower, PIECE_BYTES)
 
-    def _compact_all(self) -> None:
+    def _compact_all(self, *, is_urgent: bool) -> None:
         for lo, hi in split_range(b"", KEY_MAX, self.size, PIECE_BYTES):
-            if self.is_closing or not self._can_rewrite():
+            if self.is_closing or not self._can_rewrite() or (self.has_views() and not is_urgent):
                 break
             self.compact_range(lo, hi)
 

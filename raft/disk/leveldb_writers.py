@@ -121,10 +121,10 @@ class SyncedWriter:
         parts = self._parts
         combined = parts.db.write_batch(sync=True)
         started = perf_counter()
-        size, deletes = fill_batch(
+        size, deleted = fill_batch(
             combined.put, combined.delete, rows, retired, parts.large, yields=False
         )
-        parts.reclaimer.deletes += deletes
+        parts.reclaimer.deleted_bytes += deleted
         parts.space.written += size
         self._preallocator.reserve(size)
         parts.reclaimer.write_batch(combined)
@@ -273,11 +273,12 @@ class BufferedWriter:
     def write_batch(self, rows: Iterable[Write], retired: Sequence[RetiredFile] = ()) -> None:
         """Write one batch without a sync. This runs on the writer thread."""
         parts = self._parts
+        parts.reclaimer.wait_for_space()
         combined = parts.db.write_batch()
-        _, deletes = fill_batch(
+        _, deleted = fill_batch(
             combined.put, combined.delete, rows, retired, parts.large, yields=True
         )
-        parts.reclaimer.deletes += deletes
+        parts.reclaimer.deleted_bytes += deleted
         parts.reclaimer.write_batch(combined)
         self._check_priority()
 

@@ -213,11 +213,10 @@ class DiskSpace:
         return self.has_disk_space
 
     def check_after_writes(self) -> None:
-        """Check the watermark early. A bulk load can use all space below it within a second."""
-        if self.has_disk_space:
-            self.measure()
-            if not self._is_above(1):
-                self.check()
+        """Check early. A bulk load or delete can use all of the reserve within a second."""
+        self.measure()
+        if not (self.has_disk_space and self._is_above(1)):
+            self.check()
 
     def check(self) -> None:
         """Check the free space now."""
@@ -235,7 +234,7 @@ class DiskSpace:
             log.warning("%.1f %% of the disk is free: accepting client writes again", percent)
         if not self.has_disk_space:
             for disk in self._disks:
-                disk.reclaim()
+                disk.reclaim(self._nodes)
 
 
 MEASURE_SECONDS: Final = 60.0

@@ -24,9 +24,10 @@ pytestmark = pytest.mark.timeout(600)
 class Loader:
     """Writes incompressible values in random key order, which makes compactions large."""
 
-    def __init__(self, value_bytes, check=lambda: None):
+    def __init__(self, value_bytes, check=lambda: None, key_bytes=120):
         self._value_bytes = value_bytes
-        self._batch = BATCH_BYTES // (value_bytes + 300)
+        self._key_bytes = key_bytes
+        self._batch = BATCH_BYTES // (value_bytes + key_bytes + 180)
         self._check = check
         self._rng = random.Random(1)
         self._keys = 0
@@ -34,7 +35,7 @@ class Loader:
     def write(self, kv, first):
         """Return whether a batch was accepted."""
         numbers = range(first, first + self._batch)
-        keys = [f"k/{n * 2654435761 % 2**32:08x}/".ljust(120, "x") for n in numbers]
+        keys = [f"k/{n * 2654435761 % 2**32:08x}/".ljust(self._key_bytes, "x") for n in numbers]
         try:
             kv.put_many({key: self._rng.randbytes(self._value_bytes) for key in keys})
         except shardkv.DiskFull:
@@ -65,11 +66,11 @@ class Loader:
         wait_for(lambda: self.write(kv, self._keys), "a write after deletes", RECOVERY_SECONDS)
 
 
-def exercise(cluster, value_bytes, rounds, deleted="01234567"):
+def exercise(cluster, value_bytes, rounds, deleted="01234567", key_bytes=120):
     def check():
         assert all(map(cluster.runs, cluster.nodes)), "a node has exited"
 
-    loader = Loader(value_bytes, check)
+    loader = Loader(value_bytes, check, key_bytes)
     with shardkv.connect(cluster.endpoints, timeout=30) as kv:
         kv.put("first", "kept")
         loader.fill(kv, rounds)
@@ -81,6 +82,8 @@ def exercise(cluster, value_bytes, rounds, deleted="01234567"):
         report(cluster, "full again")
         loader.delete_and_write(kv, deleted)
         report(cluster, "writable")
+        # A replica that was full first has stopped following, and needs space for a snapshot.
+        loader.delete_and_write(kv, "89abcd")
     wait_for(lambda: cluster.cli("status").status == 0, "a healthy cluster", RECOVERY_SECONDS)
     check()
 
@@ -118,6 +121,14 @@ def test_three_nodes_share_one_volume(tmp_path, value_bytes):
 
 
 @real
+@in_mount_namespace
+def test_deletes_as_large_as_the_data_stop_no_node(tmp_path):
+    with running(tmp_path, settings=DEFAULTS) as cluster:
+        move_to_volumes(cluster, [512] * 3)
+        exercise(cluster, 0, rounds=3, deleted=("",), key_bytes=900)
+
+
+@real
 @pytest.mark.parametrize("value_bytes", [100, 200_000])
 @in_mount_namespace
 def test_follower_with_a_smaller_volume_falls_behind_and_catches_up(tmp_path, value_bytes):
@@ -147,6 +158,14 @@ def test_embedded_store_fills_its_volume_reopens_and_recovers(tmp_path, mib, val
         with shardkv.open(disk.path / "store") as kv:
             loader.fill(kv, 1)
             loader.delete_and_write(kv, "01234567")
+
+
+@real
+def test_deletes_as_large_as_the_data_do_not_fill_an_embedded_store(tmp_path):
+    loader = Loader(0, key_bytes=900)
+    with small_disk(tmp_path, 512 * 2**20) as disk, shardkv.open(disk.path / "store") as kv:
+        loader.fill(kv, 3)
+        loader.delete_and_write(kv, ("",))
 
 
 @pytest.mark.parametrize(("nodes", "mib"), [(1, 100), (3, 300)])

@@ -232,6 +232,45 @@ def test_scattered_deletes_are_reclaimed_when_disk_is_full(
     asyncio.run(main())
 
 
+@pytest.mark.parametrize(
+    ("free_mib", "nodes", "waits"), [(30, 1, True), (90, 3, True), (90, 1, False)]
+)
+def test_mass_deletes_wait_for_their_compaction_if_space_is_short(
+    tmp_path, monkeypatch, free_mib, nodes, waits
+):
+    """Neither a view nor a recent compaction may delay it, or tombstones would fill the disk."""
+    may_compact = Event()
+
+    async def main():
+        disk = LevelDB.create(tmp_path, IN_TABLES)
+        view = disk.snapshot()
+        disk._reclaimer._reclaim_from = float("inf")
+        disk._reclaimer.compaction_worker().submit(may_compact.wait, lambda _: None)
+        monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=free_mib << 20))
+        try:
+            disk.write([(b"%04000d" % n, None) for n in range(1100)])
+            await disk.space.drain_buffer()
+            disk.reclaim(nodes)
+            assert disk._reclaimer._reclaiming
+
+            polled = Event()
+            monkeypatch.setattr(leveldb_reclaim, "sleep", lambda _: polled.set())
+            disk.write([(b"next", None)])
+            written = asyncio.create_task(disk.space.drain_buffer())
+            if waits:
+                assert await asyncio.to_thread(polled.wait, 30)
+                assert not written.done()
+                may_compact.set()
+            await written
+            assert polled.is_set() == waits
+        finally:
+            may_compact.set()
+            view.close()
+            await disk.close()
+
+    asyncio.run(main())
+
+
 # Opening
 
 
