@@ -25,6 +25,7 @@ from shardkv.client.internals import internals_of
 from shardkv.common.routing import SlotRouting
 from shardkv.errors import InvalidArgument, OutcomeUnknown, ShardKVError
 from shardkv.group.server.session_expiry import SESSION_IDLE_SECONDS
+from shardkv.node.hinted_handoff.replicas import TRACK_SECONDS
 from shardkv.node.hinted_handoff.rows import decode_hints
 from shardkv.protocol.hinted_handoff import HintedOp, HintedStatus
 from shardkv.store.async_store import AsyncStore
@@ -56,6 +57,7 @@ CHANGE_PAUSE_MAX: Final = 1.5
 SHORT_IDLE_SECONDS: Final = 4.0
 """The session idle timeout in runs that test session expiry."""
 DELIVERED_SECONDS: Final = 30.0
+TRACKED_POLLS_MAX: Final = 40
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -111,6 +113,7 @@ class HintedRun:
         cluster, chance, seconds = self._cluster, self._chance, self._config.seconds
         self.observer.trace(f"faults {' '.join(self.faults)} forgets={self._sessions_expire}")
         clerk, admin = await cluster.bootstrap()
+        await self._wait_until_tracked()
         pairs = [cluster.client() for _ in range(self._config.clients)]
         longest = cluster.raft.election_seconds_max
         nemesis = Nemesis(
@@ -148,6 +151,16 @@ class HintedRun:
         await check_clean_shutdown(cluster, longest)
         self.observer.finish()
         return outcome
+
+    async def _wait_until_tracked(self) -> None:
+        """Wait for `TrackKeys`. An earlier delete of any key may cause a sibling, despite W4."""
+        cluster, prefixes = self._cluster, [PREFIX.encode()]
+        for _ in range(TRACKED_POLLS_MAX):
+            await asyncio.sleep(TRACK_SECONDS)
+            machines = [machine for gid in cluster.gids for machine in cluster.machines(gid)]
+            if not any([*machine.untracked_prefixes(prefixes)] for machine in machines):
+                return
+        raise InvariantBroken("W4", "the shards did not start to track the prefix")
 
     # Faults
 
