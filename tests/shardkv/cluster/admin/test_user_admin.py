@@ -32,6 +32,7 @@ class Cluster(ControllerWorld):
     def __init__(self, seed: int) -> None:
         super().__init__(seed)
         self.says: dict[str, NodeResponse] = {}
+        self.says_once: dict[str, NodeResponse] = {}
 
     async def admins(self, count: int) -> list[UserAdmin]:
         await self.start()
@@ -47,6 +48,7 @@ class Cluster(ControllerWorld):
 
     async def _heard(self, number: int, name: str, _: bytes) -> bytes:
         said = self.says.get(name, SAME._replace(version=self.controllers()[number].access.version))
+        said = self.says_once.pop(name, said)
         if isinstance(said, Exception):
             raise said
         return admin.encode(said)
@@ -115,6 +117,23 @@ def test_user_change_succeeds_and_reports_lagging_nodes(
 
         assert done.lagging == lagging
         assert (await ops.users()).by_name("web") is None
+
+    run(main())
+
+
+def test_no_node_lags_if_one_reports_the_table_that_then_locks_the_caller_out():
+    """A node can load the table between admitting a call and answering it."""
+
+    async def main():
+        cluster = Cluster(3)
+        (ops,) = await cluster.admins(1)
+        await ops.change(partial(users.with_new_user, name="web"))
+        cluster.says = dict.fromkeys(cluster.nodes, SHUT_OUT)
+        cluster.says_once = {"n3": SAME._replace(version=1000)}
+
+        done = await ops.change(partial(users.with_user_removed, name="web"))
+
+        assert done.lagging == ()
 
     run(main())
 
