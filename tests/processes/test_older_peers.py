@@ -108,7 +108,11 @@ def test_a_client_up_to_0_6_is_told_to_upgrade(tmp_path: Path) -> None:
         for release, seconds in (("0.2.0", "12"), ("0.6.0", "2")):
             old = version_of(RELEASES[release], tmp_path / release)
 
-            refused = run_program(cluster, *old, "put", "key", "value", "--timeout", seconds)
+            # They print only their last error, which the deadline itself may have caused.
+            for _ in range(3):
+                refused = run_program(cluster, *old, "put", "key", "value", "--timeout", seconds)
+                if "no connection to" not in refused.stderr:
+                    break
 
             assert refused.returncode and "upgrade the client" in refused.stderr, refused
         assert cluster.cli("get", "key").status == 1

@@ -10,8 +10,8 @@ from tests.support.processes import PROGRAM, environment, running
 COMMANDS = [
     ["replace", "n1", "n2", "--dry-run"],
     ["add-replica", "1", "n2", "--dry-run"],
-    ["join", "7=n2", "--few-copies", "--dry-run"],
-    ["join", "8=n1,n2", "--few-copies"],
+    ["join", "7=n1,n2", "--few-copies", "--dry-run"],
+    ["join", "8=n2", "--few-copies"],  # On n1, its membership change would block `replace`.
     ["cordon", "n2", "--dry-run"],
     ["uncordon", "n2"],
     ["compact", "n2"],
