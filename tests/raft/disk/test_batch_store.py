@@ -80,7 +80,8 @@ OWN_FILE_BYTES = HEAD_AT + len(INDEX_PREFIX) + 8 + len(b"key")
 def test_size_decides_where_a_value_is_stored(db, value, files, wal_bytes):
     size, deleted = db.write({b"key": value})
 
-    assert (size, deleted) == (2 * RECORD_BYTES + len(b"key") + wal_bytes, int(value is None))
+    assert size == 2 * RECORD_BYTES + len(b"key") + wal_bytes
+    assert deleted == (RECORD_BYTES + len(b"key") if value is None else 0)
     assert db.large.files_on_disk() == db.large.needed.keys() == files
     assert db.large.used == bool(files)
     assert db.large.written_bytes == (len(value) if files else 0)
