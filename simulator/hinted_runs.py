@@ -153,7 +153,7 @@ class HintedRun:
         return outcome
 
     async def _wait_until_tracked(self) -> None:
-        """Wait for `TrackKeys`. An earlier delete of any key may cause a sibling, despite W4."""
+        """Wait for `TrackKeys`. After an earlier delete, even a single writer may get a sibling."""
         cluster, prefixes = self._cluster, [PREFIX.encode()]
         for _ in range(TRACKED_POLLS_MAX):
             await asyncio.sleep(TRACK_SECONDS)

@@ -97,7 +97,7 @@ from raft.ports import LazyWrite, Write
 __all__ = ["DATA_OPTIONS", "LOG_OPTIONS", "LevelDB", "LevelDBOptions"]
 
 RECLAIM_SECONDS: Final = 5.0
-"""The disk counts as nearly full for this long after a call of `reclaim`."""
+"""For this long after `reclaim`, point reads hold no iterator, which would retain old tables."""
 GROWTH_BYTES: Final = MIB
 DIRECTORY_POLL_SECONDS: Final = 0.1
 UNWRITTEN_ROWS_MAX: Final = 256

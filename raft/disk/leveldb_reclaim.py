@@ -48,7 +48,7 @@ log = logging.getLogger("raft.disk.leveldb")
 PIECE_BYTES: Final = 64 * MIB
 """The amount that `reclaim` compacts at a time. `close` waits for the current piece."""
 RECLAIM_TIME_FRACTION: Final = 0.1
-"""Maximum fraction of the time that `reclaim` may run."""
+"""Maximum fraction of the time that `reclaim` may run, unless it is urgent."""
 URGENT_BYTES: Final = 4 * MIB
 """If space is short, this many bytes of tombstones start `reclaim` without delay."""
 SHORT_BYTES: Final = 128 * MIB
@@ -194,8 +194,8 @@ class Reclaimer:
 
         Call this repeatedly while the disk is nearly full. It rewrites every table, so it runs only
         if something was deleted and there is space for that. Unless it is urgent, it also runs for
-        at most a tenth of the time, and not while a view would retain the old tables. An urgent one
-        leaves it to `OpenViews` to revoke them.
+        at most a tenth of the time, and not while a view would retain the old tables. During an
+        urgent one, `OpenViews` revokes the views if they retain too much.
         """
         if self._reclaiming or self.is_closing or not self._can_rewrite():
             return
@@ -219,7 +219,10 @@ class Reclaimer:
         self.compaction_worker().submit(lambda: self._run_guarded(compact), done)
 
     def wait_for_space(self) -> None:
-        """Block the writer thread while a batch could take the space that `reclaim` needs."""
+        """Block the writer thread while a batch could take the space that `reclaim` needs.
+
+        This cannot deadlock, because no job on the compaction thread waits for the writer thread.
+        """
         while self._reclaiming and not self.is_closing and not self._can_rewrite(BATCHES_BYTES):
             sleep(FLUSH_POLL_SECONDS)
 
