@@ -28,7 +28,6 @@ if TYPE_CHECKING:
     from xdist.workermanage import WorkerController
 
 ROOT = Path(__file__).parents[1]
-REAL = ("tests/processes/", "tests/shardkv/http/test_real_node.py")
 LONG = ("tests/simulation/", "tests/labs/")
 """Directories with slow files. They run first, which leaves short files to balance the end."""
 REAL_WORKERS = ("gw0", "gw1")
@@ -119,7 +118,7 @@ def lacks_quick_tests(path: Path) -> bool:
     """Return whether this is a test file that `make test` does not need to import."""
     if not (path.match("test_*.py") and path.is_relative_to(ROOT)):
         return False
-    is_slow = path.relative_to(ROOT).as_posix().startswith(REAL)
+    is_slow = path.relative_to(ROOT).as_posix().startswith(tiers.REAL)
     return not tiers.may_have_quick_tests(path.read_text(encoding="utf-8"), is_slow=is_slow)
 
 
@@ -157,7 +156,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     each other directly and ignore the patch.
     """
     for item in items:
-        if item.nodeid.startswith(REAL):
+        if item.nodeid.startswith(tiers.REAL):
             item.add_marker("retryable")
             item.add_marker("slow")
     tiers.mark_cases(items, case_costs.read_costs())
@@ -191,7 +190,7 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log: object) -> "LoadFile
     class Lanes(LoadFileScheduling):
         def _assign_work_unit(self, node: "WorkerController") -> None:
             first = node is self.nodes[0]
-            own = [file for file in self.workqueue if file.startswith(REAL) == first]
+            own = [file for file in self.workqueue if file.startswith(tiers.REAL) == first]
             long = [file for file in own if file.startswith(LONG)]
             for file in (long or own)[:1]:
                 self.workqueue.move_to_end(file, last=False)
@@ -199,7 +198,7 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log: object) -> "LoadFile
 
         def _reschedule(self, node: "WorkerController") -> None:
             may_take_any = node.gateway.id in REAL_WORKERS
-            if may_take_any or any(not file.startswith(REAL) for file in self.workqueue):
+            if may_take_any or any(not file.startswith(tiers.REAL) for file in self.workqueue):
                 super()._reschedule(node)
             elif not node.shutting_down:
                 node.shutdown()

@@ -14,9 +14,9 @@ from typing import Final, NamedTuple
 
 import pytest
 
-from tests.conftest import REAL
 from tests.scorecard.block_instrumentation import ROOT, Flags
 from tests.scorecard.forked import TrialResult, run_tests
+from tests.support.tiers import REAL
 
 CACHE_DIR: Final = ROOT / ".venv" / "block-coverage"
 QUICK: Final = ("-m", "quick")

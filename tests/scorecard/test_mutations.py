@@ -84,6 +84,7 @@ sys.exit(mistakes.main())
 
 
 @pytest.mark.release
+@pytest.mark.gate
 def test_the_tool_fails_until_the_tests_detect_every_mutant(tmp_path):
     target = Path("raft/core/quorum.py")
     lines = [mutant.change.line for mutant in mutants(ROOT / target) if mutant.function == "tally"]

@@ -13,6 +13,8 @@ from pathlib import Path
 
 import pytest
 
+REAL = ("tests/processes/", "tests/shardkv/http/test_real_node.py")
+"""The tests of real processes, all of which are `slow`."""
 TIERS = ("slow", "release", "real")
 MODULE_TIER = re.compile(rf"(?m)^pytestmark = \[?\s*pytest\.mark\.({'|'.join(TIERS)})\b")
 
