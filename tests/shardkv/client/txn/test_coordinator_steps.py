@@ -24,6 +24,7 @@ from shardkv.errors import (
     NotANumber,
     OutcomeUnknown,
     PermissionDenied,
+    RequestShed,
     Unavailable,
     ValueTooLong,
     VersionMismatch,
@@ -325,6 +326,28 @@ def test_only_a_transaction_with_much_data_gets_extra_time_and_keepalives():
         assert txn.kinds_after(AllocateId)[:4] == [KeepAlive, PrepareAll, KeepAlive, Decide]
         assert before == KeepAlive(FIRST, prepare.parts, seconds)
         assert (prepare.seconds, after) == (seconds, before._replace(seconds=commit_gets))
+
+
+def test_only_a_shed_prepare_lengthens_the_next_attempt():
+    shed = [RequestShed("group 1 is overloaded"), ok(10)]
+
+    overloaded = Transaction().run({PrepareAll: [shed] * 4})
+    silent = Transaction().run({PrepareAll: [[SILENCE, ok(10)]] * 4})
+
+    assert [step.seconds for step in overloaded.all(PrepareAll)] == [1, 2, 4, 8, 8]
+    assert [step.seconds for step in overloaded.all(KeepAlive)] == [2, 4, 8, 8, 8]
+    assert [step.seconds for step in silent.all(PrepareAll)] == [1] * 5
+    assert not silent.all(KeepAlive)
+    assert overloaded.outcome == silent.outcome == RESULT
+
+
+def test_a_shed_piece_lengthens_the_next_attempt_of_a_large_transaction():
+    shed = [RequestShed("group 1 is overloaded")] * len(KEYS)
+
+    txn = Transaction(kind=LargeCoordinator).run({PrepareAll: [shed] * 2})
+
+    assert [step.seconds for step in txn.all(PrepareAll)] == [3, 4, 6]
+    assert txn.outcome == RESULT
 
 
 def test_the_commit_of_a_large_transaction_has_no_parts():
