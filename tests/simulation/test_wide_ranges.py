@@ -1,12 +1,14 @@
 """Range transactions and snapshots in simulated clusters: their log entries, and moving shards."""
 
 import asyncio
+from functools import partial
 
 import pytest
 
 from shardkv.client.txn.coordinator import Coordinator
 from shardkv.common.types import Put
 from shardkv.group.server.abandoned_transactions import PART_TIMEOUT_SECONDS
+from shardkv.group.server.service import StoreService
 from tests.support.weaker_reads import run_scenario
 
 pytestmark = pytest.mark.slow
@@ -16,6 +18,10 @@ KEYS = {b"k/%02d" % n: b"v" for n in range(30)}
 def servers(world):
     groups = [node.assembly.service.groups for node in world.cluster.nodes.values()]
     return [server for each in groups for server in each.values() if server.rsm.is_leader]
+
+
+def is_unlocked(world):
+    return not any([*server.machine.prepared_parts()] for server in servers(world))
 
 
 async def count_keys(t):
@@ -92,7 +98,43 @@ def test_a_range_stays_locked_while_its_shards_move_and_is_released_at_once(monk
         await world.clerk.transact(count_keys)
         await writes[0]
 
-        await world.until(lambda: not any([*s.machine.prepared_parts()] for s in servers(world)))
+        await world.until(lambda: is_unlocked(world))
         assert loop.time() - started < PART_TIMEOUT_SECONDS, "no leader had to resolve a part"
 
+    run_scenario(scenario, groups=2)
+
+
+@pytest.mark.patches
+@pytest.mark.parametrize("source", [1, 2])
+def test_a_transaction_does_not_meet_its_own_locks_while_a_shard_is_leaving(source, monkeypatch):
+    pull, may_pull = StoreService.pull, asyncio.Event()
+    may_pull.set()
+
+    async def stalled_pull(service, body):
+        await may_pull.wait()
+        return await pull(service, body)
+
+    async def scenario(world):
+        await world.clerk.put_many(KEYS)
+        (server,) = [each for each in servers(world) if each.gid == source]
+        shard = next(filter(server.machine.serves, map(server.routing, KEYS)))
+        may_pull.clear()
+        await world.admin.move(shard, 3 - source)
+        await world.until(lambda: server.machine.shards[shard].changes is not None)
+        await asyncio.sleep(2)
+        runs = []
+
+        async def write_count(key, t):
+            runs.append(key)
+            t[key] = t[b"total/" + key] = str(len(await t.list("k/")))
+
+        for key in KEYS:
+            await world.clerk.transact(partial(write_count, key))
+            await world.until(lambda: is_unlocked(world))
+
+        assert runs == [*KEYS]
+        assert {await world.clerk.get(key) for key in KEYS} == {b"30"}
+        assert server.machine.serves(shard)
+
+    monkeypatch.setattr(StoreService, "pull", stalled_pull)
     run_scenario(scenario, groups=2)
