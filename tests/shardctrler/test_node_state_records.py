@@ -62,3 +62,9 @@ def test_a_command_resets_every_forgotten_node_and_no_other_record():
     assert is_migrated(view.directory)
     assert view.directory.settings.default_factor == 3
     assert set_states_command(view, {}, migrated=True) is None
+
+
+def test_only_the_first_command_records_the_end_of_the_migration():
+    view, states = with_states(registered("a"), {}, migrated=True), {"a": DRAINED}
+
+    assert set_states_command(view, states, migrated=True) == set_states_command(view, states)

@@ -18,7 +18,7 @@ from shardkv.client.txn.coordinator import (
 from shardkv.client.txn.large import LargeCoordinator, LockedRead
 from shardkv.client.txn.transaction import split_by_shard
 from shardkv.common.transactions import TxnResult
-from shardkv.common.types import Answer, Code
+from shardkv.common.types import DEFERRED, Answer, Code
 from shardkv.errors import (
     CheckFailed,
     NotANumber,
@@ -232,6 +232,12 @@ def test_an_inconclusive_commit_that_was_aborted_is_replanned_under_a_new_id():
         assert (txn.notified, txn.outcome) == ([(1, False), (2, True)], RESULT), reply
         retry = txn.all(Decide)[1]
         assert (retry.allocated, shards(retry), retry.others) == (SECOND, [HOME], (0, 1, 2))
+
+
+def test_a_deferred_commit_keeps_its_plan():
+    txn = Transaction().run({Decide: [DEFERRED, MOVED, DEFERRED], QueryOutcome: [ok(0)] * 3})
+
+    assert [*map(shards, txn.all(Decide))] == [[HOME, 2], [HOME, 2], [HOME], [HOME]]
 
 
 def test_an_inconclusive_commit_that_was_applied_is_only_resent_for_its_result():

@@ -297,6 +297,15 @@ def test_u7_a_duplicate_of_a_rejected_write_is_never_applied(kind):
     assert shard.keys(PREFIX) == []
 
 
+def test_a_hinted_write_of_an_unverified_unique_value_is_a_conflict():
+    shard, write = Shard(), record(b"a", 1)
+    shard.build(UNIQUE)
+    hinted = c.HintedWrite(*shard.numbers(), write.key, write.value, None, c.NO_STAMP)
+
+    assert shard.apply(hinted).code is Code.VERSION_MISMATCH
+    assert shard.keys(PREFIX) == []
+
+
 def test_the_guard_of_a_dropped_index_is_rejected():
     shard = Shard()
     shard.build(UNIQUE)

@@ -50,6 +50,15 @@ def test_leaving_and_rejoining_starts_no_epoch():
     assert next_ids(group, S1) == (2, 1)
 
 
+def test_a_shard_that_is_served_again_catches_up_with_the_raised_versions():
+    (group, history), time = sole_owner(), 1_800_000_000 * 10**6
+    apply_all(group, configure(history.then(0, A, A, A)), c.RaiseVersions(S1, time))
+
+    apply_all(group, configure(history.then(A, A, A, A)))
+
+    assert next_ids(group, S0)[1] == next_ids(group, S1)[1] > time
+
+
 def test_shards_that_stay_start_an_epoch_only_if_the_lost_group_may_have_served_them():
     group, history = sole_owner()
     apply_all(group, configure(history.then(A, B, B, B)))
