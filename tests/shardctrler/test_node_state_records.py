@@ -7,7 +7,13 @@ from shardctrler.commands import ForgetNode, RegisterNode
 from shardctrler.machine import ControllerMachine, dry_run
 from shardctrler.old_settings import to_records
 from shardctrler.setting_types import ClusterSettings, NodeState
-from shardctrler.settings import is_migrated, set_states_command, settings_command, state_of
+from shardctrler.settings import (
+    cluster_level,
+    is_migrated,
+    set_states_command,
+    settings_command,
+    state_of,
+)
 from shardctrler.types import RETIRED, GroupRecord, NodeAddresses
 
 ACTIVE, CORDONED, DRAINING, DRAINED, VACATED = NodeState
@@ -68,3 +74,13 @@ def test_only_the_first_command_records_the_end_of_the_migration():
     view, states = with_states(registered("a"), {}, migrated=True), {"a": DRAINED}
 
     assert set_states_command(view, states, migrated=True) == set_states_command(view, states)
+
+
+def test_an_unregistered_node_gets_no_state():
+    view = with_states(registered("a"), {}, migrated=True)
+
+    assert set_states_command(view, {"b": DRAINED}) is None
+
+
+def test_a_cluster_without_a_recorded_level_has_the_lowest():
+    assert cluster_level(registered("a").directory) == 1

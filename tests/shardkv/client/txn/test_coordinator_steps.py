@@ -263,6 +263,13 @@ def test_a_transaction_with_an_unknown_outcome_is_never_retried():
         assert type(txn.outcome) is (PermissionDenied if reply is DENIED else OutcomeUnknown), case
 
 
+def test_an_unknown_outcome_names_why_the_query_failed():
+    for error, cause in ((SILENCE, "no leader"), (Unavailable("closed"), "closed")):
+        txn = Transaction().run({Decide: [SILENCE], QueryOutcome: [error]})
+
+        assert str(txn.outcome) == f"shard {HOME} may still commit the transaction: {cause}"
+
+
 def test_the_protocol_continues_after_the_caller_has_timed_out():
     unknown = possibly_applied("request timed out")
     for commit, queries, notified in (

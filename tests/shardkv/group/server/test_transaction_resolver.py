@@ -145,6 +145,19 @@ async def test_each_abandoned_part_gets_its_own_outcome_when_its_timeout_ends():
 
 
 @in_virtual_time
+async def test_a_part_whose_outcome_is_lost_keeps_its_guards():
+    async with leading() as leader:
+        leader.owners[S0].apply(RaiseFeatureLevel(9))
+        plain, guarded = leader.begin(b"a"), leader.begin(b"b", GUARD + b"0000", shards=(S1,))
+        leader.apply(ExpireSessions(S2, ((plain.session, 0), (guarded.session, 0))))
+
+        await leader.run_past(PART_DUE)
+
+        kept = {each.id: each.keeps_guards for _, each in leader.sent if type(each) is Finish}
+        assert kept == {plain: False, guarded: True}
+
+
+@in_virtual_time
 async def test_a_keepalive_restarts_the_timeout_of_its_transaction_in_every_shard():
     async with leading() as leader:
         alive, dead = leader.begin(shards=(S0, S1)), leader.begin()
