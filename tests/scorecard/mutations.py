@@ -123,6 +123,8 @@ def _edits(node: ast.AST) -> Iterator[Change]:
         case ast.BoolOp(op=operator, values=values):
             neutral = isinstance(operator, ast.And)
             for index, value in enumerate(values):
+                if isinstance(value, ast.Constant) and value.value == neutral:
+                    continue  # `n or 0` equals `n or False`.
                 shorter = _replaced(values, index, ast.Constant(neutral))
                 text = f"{_summarize(value)} -> {neutral}"
                 yield Change(node, "values", shorter, value.lineno, text)

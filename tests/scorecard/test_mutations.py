@@ -54,6 +54,12 @@ def test_each_mutant_makes_the_one_mistake_that_its_name_states(tmp_path):
     assert ast.dump(found[0].module) == before
 
 
+def test_a_default_of_0_is_not_replaced_with_false_which_equals_it(tmp_path):
+    found = mutants_of("def count(n):\n    return n or 0\n", tmp_path)
+
+    assert {mutant.name for mutant in found} == {"count: n -> False", "count: 1 for 0 in n or 0"}
+
+
 def test_names_are_unique_and_do_not_depend_on_line_numbers(tmp_path):
     source = "class Log:\n    def sync(self):\n        flush()\n        flush()\n"
 
