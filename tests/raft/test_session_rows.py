@@ -125,3 +125,10 @@ def test_resumed_activity_scan_stops_at_the_last_session() -> None:
         assert [session for session, _ in table.scan_activity(rows, after, seen)] == alive[seen:]
 
     assert rows.exhausted_scans == 0
+
+
+def test_resumed_activity_scan_ends_if_the_sessions_that_it_has_seen_were_dropped() -> None:
+    table, rows = stored_sessions(2)
+    table.drop(rows, 1)
+
+    assert list(table.scan_activity(rows, after=2, seen=2)) == []

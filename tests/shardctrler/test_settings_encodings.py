@@ -31,7 +31,7 @@ from shardctrler.commands import (
     UpdateSettings,
     encode_command,
 )
-from shardctrler.machine import SETTINGS_KEY, rewrite_restored_rows
+from shardctrler.machine import _META, SETTINGS_KEY, rewrite_restored_rows
 from shardctrler.old_settings import (
     decode_reply_view,
     encode_reply_view,
@@ -47,6 +47,8 @@ from shardctrler.setting_types import (
     ReplicationFactors,
 )
 from shardctrler.settings import (
+    last_backup_time,
+    last_point_time,
     record_backup_command,
     set_auto_grow_command,
     set_replication_factors_command,
@@ -54,7 +56,7 @@ from shardctrler.settings import (
     settings_command,
     state_of,
 )
-from shardctrler.types import Directory, NodeAddresses, View, first_config
+from shardctrler.types import RETIRED, Directory, GroupRecord, NodeAddresses, View, first_config
 from shardkv.protocol.fields import GID_MAX
 from tests.support.controller_machine import NSHARDS, Controller
 from tests.support.controllers import group
@@ -198,6 +200,36 @@ def test_raising_the_level_converts_every_setting_in_one_command() -> None:
     assert isinstance(command, UpdateSettings)
     assert settings_of(controller) == CONVERTED
     assert SETTINGS_KEY in controller.rows.map and group_rows(controller) == 2
+
+
+@pytest.mark.parametrize(("level", "state_format"), [(8, 1), (9, 2)])
+def test_only_a_converted_state_has_the_format_that_older_releases_refuse(
+    level: int, state_format: int
+) -> None:
+    assert with_everything(level).rows.map[_META][0] == state_format
+
+
+def test_backups_and_points_have_separate_times() -> None:
+    directory = with_everything(9).machine.view.directory
+
+    assert last_backup_time(directory) == EVERYTHING.last_backup
+    assert last_point_time(directory) == EVERYTHING.last_point
+    assert last_backup_time(EMPTY.directory) == last_point_time(EMPTY.directory) == 0
+
+
+def test_a_reserved_record_of_no_known_setting_is_kept() -> None:
+    directory = replace(EMPTY.directory, groups={2**35: GroupRecord(RETIRED, 7, ())})
+
+    assert from_records(directory) == directory
+
+
+def test_a_node_in_an_unknown_state_counts_as_cordoned() -> None:
+    (node_record,) = STORED["cordon"][0].keys() - {2**62}
+    record = GroupRecord(RETIRED, 8 + len(NodeState), ())
+
+    directory = from_records(replace(EMPTY.directory, groups={node_record: record}))
+
+    assert state_of(directory, "n1") is NodeState.CORDONED
 
 
 def test_a_node_that_registers_meanwhile_prevents_the_conversion() -> None:

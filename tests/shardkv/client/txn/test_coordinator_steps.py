@@ -15,12 +15,14 @@ from shardkv.client.txn.coordinator import (
     AllocatedId,
     Coordinator,
 )
-from shardkv.client.txn.large import LargeCoordinator, LockedRead
-from shardkv.client.txn.transaction import split_by_shard
+from shardkv.client.txn.large import WAVE_BYTES, LargeCoordinator, LockedRead
+from shardkv.client.txn.ranges import RangeRead
+from shardkv.client.txn.transaction import Replan, Rerun, split_by_shard
 from shardkv.common.transactions import TxnResult
 from shardkv.common.types import DEFERRED, Answer, Code
 from shardkv.errors import (
     CheckFailed,
+    IncompatibleCluster,
     NotANumber,
     OutcomeUnknown,
     PermissionDenied,
@@ -75,11 +77,22 @@ def applied(*parts):
 class Transaction:
     """Runs a coordinator. By default, shards 2 and 3 share a group, and every step succeeds."""
 
-    def __init__(self, checks=CHECKS, writes=WRITES, groups=(1, 2, 3, 3), kind=Coordinator, **more):
+    def __init__(
+        self,
+        checks=CHECKS,
+        writes=WRITES,
+        groups=(1, 2, 3, 3),
+        kind=Coordinator,
+        options=None,
+        **more,
+    ):
         self.now, self.steps, self.groups = START, [], groups
         shares = split_by_shard(checks, writes, lambda key: int(key[:1]))
         timing = {"clock": lambda: self.now, "deadline": START + TIMEOUT, "rng": Random(1)}
-        self.coordinator = kind(shares, request_of(checks, writes), **timing, **more)
+        request = request_of(checks, writes)
+        for name, value in (options or {}).items():
+            setattr(request, name, value)
+        self.coordinator = kind(shares, request, **timing, **more)
 
     def run(self, replies=None, durations=None):
         """Run to the end, with the first replies to each type of step, and the time it takes."""
@@ -199,6 +212,28 @@ def test_any_failed_prepare_aborts_every_participant_without_a_commit():
             assert KEYS[txn.outcome.check] == (b"1a", b"0a")[replies.index(final)], replies
 
 
+def test_a_participant_that_cannot_read_the_command_ends_the_transaction():
+    error = IncompatibleCluster("group 1 runs an older release")
+
+    txn = Transaction().run({PrepareAll: [[error, ok(10)]]})
+
+    assert (txn.notified, txn.outcome) == ([(1, False)], error)
+
+
+def test_a_plan_with_wide_checks_gets_only_one_attempt():
+    txn = Transaction(options={"is_wide": True}).run({Decide: [CONFLICT]})
+
+    assert (txn.notified, type(txn.outcome)) == ([(1, False)], Replan)
+
+
+def test_a_function_that_listed_a_range_runs_again_instead_of_waiting_for_keys():
+    listed = {"ranges": [RangeRead(b"1", b"1", b"2", ticket=7)]}
+    for reply, outcome in ((CONFLICT, Rerun), (DEFERRED, Rerun), (MOVED, TxnResult)):
+        txn = Transaction(options=listed).run({PrepareAll: [[reply, ok(10)]]})
+
+        assert type(txn.outcome) is outcome, reply
+
+
 def test_a_final_rejection_of_the_commit_aborts_without_an_outcome_query():
     for reply, outcome in (
         (Answer(Code.CHECK_FAILED, (1, 5)), CheckFailed),
@@ -261,6 +296,14 @@ def test_a_transaction_with_an_unknown_outcome_is_never_retried():
         assert txn.notified == ([(1, False)] if outcome is NOT_FOUND else []), case
         assert txn.all(Release) == [Release(FIRST)], case
         assert type(txn.outcome) is (PermissionDenied if reply is DENIED else OutcomeUnknown), case
+
+
+def test_a_lost_outcome_is_left_to_the_leaders_if_the_transaction_has_guards():
+    txn = Transaction(options={"verified": (b"index",)})
+
+    txn.run({Decide: [SILENCE], QueryOutcome: [NOT_FOUND]})
+
+    assert (txn.notified, type(txn.outcome)) == ([], OutcomeUnknown)
 
 
 def test_an_unknown_outcome_names_why_the_query_failed():
@@ -368,6 +411,15 @@ def test_the_commit_of_a_large_transaction_has_no_parts():
 
     assert txn.all(Decide) == [Decide(FIRST, (), (0, 1, 2, 3), TIMEOUT, LINGER_SECONDS)]
     assert "held '3a', '2a', '1a' and 1 other key:" in str(txn.outcome)
+
+
+def test_the_outcome_is_kept_unless_every_wave_of_participants_acknowledges_it():
+    writes = [write._replace(value=bytes(WAVE_BYTES // 3)) for write in WRITES]
+    for acks in product((False, True), repeat=2):
+        txn = Transaction((), writes, kind=LargeCoordinator).run({FinishAll: acks})
+
+        assert [step.shards for step in txn.all(FinishAll)] == [(3, 2), (1, 0)], acks
+        assert bool(txn.all(ScheduleForget)) == all(acks), acks
 
 
 def test_a_failed_read_under_locks_aborts_without_a_commit():

@@ -144,17 +144,18 @@ async def test_each_abandoned_part_gets_its_own_outcome_when_its_timeout_ends():
         assert leader.resolver.resolved == 5
 
 
+@pytest.mark.parametrize("level", [8, 9])
 @in_virtual_time
-async def test_a_part_whose_outcome_is_lost_keeps_its_guards():
+async def test_a_part_whose_outcome_is_lost_keeps_its_guards_from_level_9(level):
     async with leading() as leader:
-        leader.owners[S0].apply(RaiseFeatureLevel(9))
+        leader.owners[S0].apply(RaiseFeatureLevel(level))
         plain, guarded = leader.begin(b"a"), leader.begin(b"b", GUARD + b"0000", shards=(S1,))
         leader.apply(ExpireSessions(S2, ((plain.session, 0), (guarded.session, 0))))
 
         await leader.run_past(PART_DUE)
 
         kept = {each.id: each.keeps_guards for _, each in leader.sent if type(each) is Finish}
-        assert kept == {plain: False, guarded: True}
+        assert kept == {plain: False, guarded: level == 9}
 
 
 @in_virtual_time

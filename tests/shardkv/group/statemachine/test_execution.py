@@ -2,6 +2,7 @@
 
 from itertools import permutations, product
 
+import msgpack
 import pytest
 
 from raft.disk.overlay import Overlay
@@ -9,9 +10,11 @@ from raft.host.sessions import SequenceCheck
 from shardkv.common.limits import INTEGER_MAX, VALUE_BYTES_MAX
 from shardkv.common.types import ABSENT, DONE, Answer, Code, KeyVersion, SessionId
 from shardkv.group.statemachine import execution
-from shardkv.protocol.commands import Batch, BatchWrite, Op, RaiseFeatureLevel
+from shardkv.protocol.commands import Batch, BatchWrite, Op, RaiseFeatureLevel, TrackKeys
 from shardkv.protocol.files import HEAD
+from shardkv.protocol.redis_segments import MARK
 from tests.support.memory_rows import MemoryRows
+from tests.support.shard_states import apply_all, sole_owner
 from tests.support.stores import S0, append, ok, put, row, served
 
 
@@ -101,6 +104,31 @@ def test_append_to_the_head_of_a_file_is_rejected_only_from_level_3(level: int) 
         assert outcome == (ok(2), row(HEAD + b"x", 2))
     else:
         assert outcome == (Answer(Code.VALUE_TOO_LONG, (INTEGER_MAX,)), row(HEAD, 1))
+
+
+def test_only_a_transaction_that_checks_the_version_may_append_to_a_collection() -> None:
+    effect = msgpack.packb(["HSET", b"field", b"value"])
+    for verified, if_version, data in product((None, ()), (None, 1), (b"", b"text", effect)):
+        group, _ = sole_owner()
+        assert group.apply(put(1, 1, b"k", MARK)) == ok(1)
+        machine, held = group.machine, group.machine.shards[S0]
+
+        answer = execution.write(
+            machine, held, Op.APPEND, b"k", data, if_version, group.rows, verified=verified
+        )
+
+        is_allowed = verified is not None and (not data or (data, if_version) == (effect, 1))
+        assert (answer == ok(2)) == is_allowed, (verified, if_version, data)
+
+
+def test_removal_reports_the_version_of_its_tombstone_and_whether_the_key_existed() -> None:
+    group, _ = sole_owner()
+    apply_all(group, TrackKeys(S0, (b"h/",)), put(1, 1, b"k", b"v"), put(1, 2, b"h/k", b"v"))
+    held = group.machine.shards[S0]
+
+    results = [execution.remove(held, key, group.rows) for key in (b"k", b"k", b"h/k", b"h/k")]
+
+    assert results == [(0, 1), (0, 0), (3, 1), (4, 0)]
 
 
 def test_buffered_puts_and_deletes_all_reach_the_rows() -> None:

@@ -164,17 +164,17 @@ def test_a_replay_ignores_checks_and_other_parts_and_commits_the_participants():
 
 
 @pytest.mark.parametrize(
-    ("name", "code"),
-    [(NAME, Code.IDEMPOTENCY_KEY_REUSED), (OTHER_NAME, Code.TOO_MANY_IDEMPOTENCY_KEYS)],
+    ("name", "rejection"),
+    [(NAME, REUSED), (OTHER_NAME, Answer(Code.TOO_MANY_IDEMPOTENCY_KEYS, (1,)))],
 )
-def test_a_reused_key_or_a_full_table_aborts_the_transaction_for_good(name, code):
+def test_a_reused_key_or_a_full_table_aborts_the_transaction_for_good(name, rejection):
     store = Store(idempotency_keys_max=1)
     store.plain(APPEND)
     command = store.command(RECORD, participants=(S3,), idempotency_key=name)
-    assert store.apply(command).code is code
+    assert store.apply(command) == rejection
     for _ in range(100):  # The first record expires.
         assert store.group.apply(c.AdvanceShardAge(S0, c.AGE_STEP_MS_MAX)) == DONE
-    assert store.apply(command).code is code
+    assert store.apply(command) == rejection
     assert store.apply(c.ResolveOutcome(*command[:4])) == Answer(Code.OK, (0,))
     assert store.guarded(RECORD, idempotency_key=name).code is Code.OK
 

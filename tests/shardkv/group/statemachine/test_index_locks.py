@@ -297,6 +297,33 @@ def test_u7_a_duplicate_of_a_rejected_write_is_never_applied(kind):
     assert shard.keys(PREFIX) == []
 
 
+def test_a_rejected_write_with_an_idempotency_key_stays_rejected():
+    shard, write = Shard(), record(b"a", 1)
+    shard.build(UNIQUE)
+    key = c.IdempotencyKey.named(b"once")
+    assert shard.apply(shard.mutation(write)._replace(idempotency_key=key)).needs_unique_check
+    assert shard.commit(catalog()).code is Code.OK
+
+    assert shard.apply(shard.mutation(write)._replace(idempotency_key=key)).needs_unique_check
+
+
+@pytest.mark.parametrize("if_version", [None, 0])
+def test_a_unique_value_is_written_only_if_its_own_index_was_verified(if_version):
+    shard, write = Shard(), record(b"a", 1)._replace(if_version=if_version)
+    shard.build(UNIQUE)
+
+    assert shard.commit(write).needs_unique_check
+    assert shard.commit(write, verified=(PLAIN.head,)).needs_unique_check
+    assert shard.commit(write, verified=(UNIQUE.head,)).code is Code.OK
+
+
+def test_a_conditional_write_of_an_unverified_unique_value_is_rejected():
+    shard = Shard()
+    shard.build(UNIQUE)
+
+    assert shard.apply(shard.mutation(record(b"a", 1))._replace(if_version=0)).needs_unique_check
+
+
 def test_a_hinted_write_of_an_unverified_unique_value_is_a_conflict():
     shard, write = Shard(), record(b"a", 1)
     shard.build(UNIQUE)
@@ -313,6 +340,27 @@ def test_the_guard_of_a_dropped_index_is_rejected():
 
     assert shard.commit(guard(UNIQUE)) == NO_INDEX
     assert shard.prepare(1, guard(UNIQUE)) == NO_INDEX
+
+
+def test_a_commit_of_an_older_format_writes_the_key_of_a_guard_like_any_other():
+    shard = Shard()
+
+    answer = shard.apply(c.Commit(*shard.numbers(), (Participant(S0, (), (guard(UNIQUE),)),)))
+
+    assert answer == ok(1)
+
+
+def test_u9_an_abort_that_keeps_guards_writes_all_of_them_and_no_record():
+    shard, indexes = Shard(), (UNIQUE, index_of(3, is_unique=True))
+    assert shard.apply(c.RaiseFeatureLevel(9)) == DONE
+    shard.build(*indexes)
+    guards, heads = [*map(guard, indexes)], tuple(each.head for each in indexes)
+    assert shard.prepare(1, record(b"a", 1), *guards, verified=heads).code is Code.OK
+
+    assert shard.apply(c.Finish(S0, c.TransactionId(S3, 1, 1), False, True)) == DONE
+
+    assert shard.keys(GUARD) == [each.key for each in guards]
+    assert shard.keys(PREFIX) == []
 
 
 def test_a_cleanup_waits_for_a_prepared_guard():

@@ -9,7 +9,14 @@ from shardkv.group.server.admission.proposal_filter import ProposalFilter
 from shardkv.group.statemachine.rows import DATA_KEY_BYTES
 from shardkv.protocol import commands as c
 from tests.support.one_node import in_virtual_time
-from tests.support.shard_states import PREPARED, apply_all, puts, sole_owner, timed
+from tests.support.shard_states import (
+    PREPARED,
+    apply_all,
+    group_with_shard,
+    puts,
+    sole_owner,
+    timed,
+)
 from tests.support.stores import S0, S1, S2, S3, put
 
 KEYS = (b"a", b"a\0", b"ab", b"a\xff", b"b", b"\xff")
@@ -124,3 +131,14 @@ async def test_a_range_delete_is_admitted_only_where_it_spares_internal_rows(def
 
     assert check(6) == Answer(Code.FEATURE_LEVEL_TOO_LOW, (6,))
     assert check(7) is None
+
+
+def test_a_shard_number_that_is_out_of_range_is_refused():
+    machine = sole_owner()[0].machine
+
+    assert machine.refusal_for(machine.nshards).code is Code.BAD_COMMAND
+
+
+@pytest.mark.parametrize("state", ["serving", "arriving", "frozen", "parked", "dropped"])
+def test_a_shard_counts_as_stored_until_it_is_dropped(state):
+    assert (S0 in group_with_shard(state).machine.stored) == (state != "dropped")

@@ -10,8 +10,10 @@ from shardkv.group.statemachine.epochs import CONFIG_SPAN
 from shardkv.group.statemachine.phases import Phase
 from shardkv.protocol import commands as c
 from tests.support.recovered_machines import OLD, config_with_new_uuid, config_without_group
-from tests.support.shard_states import apply_all, freeze, new_group, sole_owner
+from tests.support.shard_states import apply_all, freeze, group_with_shard, new_group, sole_owner
 from tests.support.stores import S0, S1, S2, S3, A, B, C, History, configure, put
+
+TIME = 1_800_000_000 * 10**6
 
 
 def abandon(config, *, arriving):
@@ -51,12 +53,53 @@ def test_leaving_and_rejoining_starts_no_epoch():
 
 
 def test_a_shard_that_is_served_again_catches_up_with_the_raised_versions():
-    (group, history), time = sole_owner(), 1_800_000_000 * 10**6
-    apply_all(group, configure(history.then(0, A, A, A)), c.RaiseVersions(S1, time))
+    group, history = sole_owner()
+    apply_all(group, configure(history.then(0, A, A, A)), c.RaiseVersions(S1, TIME))
 
     apply_all(group, configure(history.then(A, A, A, A)))
 
-    assert next_ids(group, S0)[1] == next_ids(group, S1)[1] > time
+    assert next_ids(group, S0)[1] == next_ids(group, S1)[1] > TIME
+
+
+def test_no_other_change_of_phase_raises_the_versions_of_a_shard():
+    history = History()
+    group = new_group(history.then(B, A, A, A))
+    apply_all(group, c.RaiseVersions(S1, TIME))
+
+    apply_all(group, configure(history.then(A, A, B, A)))
+
+    assert [held.raised_at for held in group.machine.shards] == [0, TIME, 0, 0]
+
+
+@pytest.mark.parametrize("state", ["arriving", "frozen", "dropped", "parked"])
+def test_a_shard_that_is_not_served_refuses_to_raise_its_versions(state):
+    group = group_with_shard(state)
+    before = group.copy(S0)
+
+    assert group.apply(c.RaiseVersions(S0, TIME)).code is not Code.OK
+    assert group.copy(S0) == before
+
+
+def test_a_restart_does_not_adopt_the_raised_versions_of_an_arriving_shard():
+    """Other shards catch up with that time, so the replicas that kept running would diverge."""
+    source, history = sole_owner()
+    destination, move = new_group(history.configs[1], B), configure(history.then(B, A, A, A))
+    apply_all(source, c.RaiseVersions(S0, TIME), move)
+    apply_all(destination, move, source.pull(S0, 2))
+
+    destination.restart()
+
+    assert destination.machine.shards[S0].raised_at == 0
+
+
+def test_a_shard_needs_a_raise_once_in_each_epoch():
+    group, history = sole_owner()
+    apply_all(group, configure(config_with_new_uuid(history.configs[-1])))
+    assert [*group.machine.unraised] == [S0, S1, S2, S3]
+
+    apply_all(group, c.RaiseVersions(S1, TIME))
+
+    assert [*group.machine.unraised] == [S0, S2, S3]
 
 
 def test_shards_that_stay_start_an_epoch_only_if_the_lost_group_may_have_served_them():

@@ -7,7 +7,7 @@ import pytest
 
 from shardkv.common.limits import INTEGER_MAX
 from shardkv.common.types import ABSENT, DONE, Answer, Code
-from shardkv.group.statemachine.transactions import parse_integer
+from shardkv.group.statemachine.transactions import parse_integer, transact
 from shardkv.protocol.command_codec import encode
 from shardkv.protocol.commands import (
     KEEP_TTL_MS,
@@ -22,11 +22,13 @@ from shardkv.protocol.commands import (
     Participant,
     Prepare,
     RaiseFeatureLevel,
+    Removal,
     TrackKeys,
     TransactionId,
     WithShardTimes,
 )
 from tests.support.memory_rows import MemoryRows
+from tests.support.shard_states import sole_owner
 from tests.support.stores import S0, S1, S2, S3, A, B, Group, configures, ok, row
 
 NOW = 100
@@ -294,3 +296,24 @@ def test_an_outgoing_shard_logs_each_row_of_a_transaction_once():
         return shards.group.machine.change_count(S0)
 
     assert changes(b"a") == changes(b"a", b"a") == changes(b"a", b"b") - 1
+
+
+def test_a_transaction_that_deletes_only_absent_keys_writes_no_row():
+    group, _ = sole_owner()
+    before = group.copy(S0)
+
+    answer = transact(
+        group.machine, (Participant(S0, (), (BatchWrite(Op.DELETE, b"k"),)),), group.rows
+    )
+
+    assert (answer, group.copy(S0)) == (ok(0), before)
+
+
+def test_a_prepared_removal_stores_no_version_even_if_it_leaves_a_tombstone():
+    group, _ = sole_owner()
+    assert group.apply(TrackKeys(S0, (b"k",))).code is Code.OK
+
+    assert group.apply(Prepare(S0, 1, 1, 1, ID, 1, (), (Removal(Op.DELETE, b"k"),))) == ok(1, 0)
+
+    (part,) = group.machine.shards[S0].txns.stored_parts(group.rows)
+    assert [write.version for write in part.writes] == [0]

@@ -14,7 +14,9 @@ from shardkv.protocol.command_codec import decode, encode
 from shardkv.protocol.commands import (
     BatchWrite,
     Commit,
+    Drop,
     Finish,
+    Freeze,
     Mutation,
     Op,
     OpenSession,
@@ -127,6 +129,16 @@ def test_a_wide_part_locks_its_range_in_every_shard_until_it_is_finished(restart
     assert locked_shards(replica) == []
 
 
+def test_a_restart_restores_the_locks_of_every_wide_part():
+    replica = new_replica()
+    assert apply(replica, prepare(S2, [wide(prefix=b"k0")])) == DONE
+    assert apply(replica, prepare(S2, [wide(prefix=b"k1")], id_=OTHER_ID)) == DONE
+
+    replica.restart()
+
+    assert locked_shards(replica) == [S0, S1]
+
+
 def test_a_wide_check_conflicts_with_a_prepared_write_of_another_transaction_only():
     replica = new_replica()
     assert apply(replica, prepare(S1, [], [BatchWrite(Op.PUT, b"k1", b"v")])).code is Code.OK
@@ -172,6 +184,18 @@ def test_a_wide_check_ignores_the_shards_that_it_does_not_cover():
     apply(replica, put(S2, b"k2"))
 
     assert apply(replica, commit(wide(shards=(S0, S1)))) == DONE
+
+
+def test_the_directory_is_not_exact_while_it_may_list_the_keys_of_a_dropped_shard():
+    replica = new_replica()
+    replica.apply([put(S1, b"k1"), CONFIGS[1]])
+    record = replica.machine.record(S1)
+    assert apply(replica, Freeze(S1, record.number, record.transfer_id)).code is Code.OK
+    assert replica.machine.is_directory_exact
+
+    assert apply(replica, Drop(S1, record.number)) == DONE
+
+    assert not replica.machine.is_directory_exact
 
 
 def test_a_wide_check_needs_feature_level_9():
