@@ -70,18 +70,23 @@ def restoring(settings: ClusterSettings) -> RestoreConfig:
     return restore_command(View(EMPTY.config, replace(EMPTY.directory, settings=settings)))
 
 
-COMMANDS = {
-    "factors": set_replication_factors_command(EMPTY, ReplicationFactors(5, {0: 3, 2**31 - 1: 7})),
-    "recovery": restoring(ClusterSettings(recoveries=2)),
-    "grow": set_auto_grow_command(EMPTY, True),
-    "do not grow": set_auto_grow_command(EMPTY, False),
-    "first level": settings_command(EMPTY, ClusterSettings(feature_level=6)),
-    "level": settings_command(AT_LEVEL_1, ClusterSettings(feature_level=6)),
-    "backup": record_backup_command(EMPTY, 1000),
-    "point": settings_command(EMPTY, ClusterSettings(last_backup=1000, last_point=1000)),
-    "filling": restoring(ClusterSettings(filling={9: True})),
-    "cordon": set_states_command(EMPTY, {"n1": NodeState.CORDONED}, migrated=True),
-}
+def commands() -> dict[str, Change | None]:
+    return {
+        "factors": set_replication_factors_command(
+            EMPTY, ReplicationFactors(5, {0: 3, 2**31 - 1: 7})
+        ),
+        "recovery": restoring(ClusterSettings(recoveries=2)),
+        "grow": set_auto_grow_command(EMPTY, True),
+        "do not grow": set_auto_grow_command(EMPTY, False),
+        "first level": settings_command(EMPTY, ClusterSettings(feature_level=6)),
+        "level": settings_command(AT_LEVEL_1, ClusterSettings(feature_level=6)),
+        "backup": record_backup_command(EMPTY, 1000),
+        "point": settings_command(EMPTY, ClusterSettings(last_backup=1000, last_point=1000)),
+        "filling": restoring(ClusterSettings(filling={9: True})),
+        "cordon": set_states_command(EMPTY, {"n1": NodeState.CORDONED}, migrated=True),
+    }
+
+
 # The records by ID, and the start of the SHA-256 of the whole command. Released versions wrote
 # these, so do not update them.
 STORED: dict[str, tuple[dict[int, str], str]] = {
@@ -126,9 +131,9 @@ STORED: dict[str, tuple[dict[int, str], str]] = {
 }
 
 
-@pytest.mark.parametrize("name", COMMANDS)
+@pytest.mark.parametrize("name", STORED)
 def test_metadata_is_stored_as_released_versions_store_it(name: str) -> None:
-    command = COMMANDS[name]
+    command = commands()[name]
     assert command is not None
     rows = {gid: encode_group(one).hex() for gid, one in command.view.directory.groups.items()}
     logged = encode_command(Request(1, 1, 1, command))

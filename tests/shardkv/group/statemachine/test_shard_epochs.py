@@ -69,6 +69,7 @@ def test_no_other_change_of_phase_raises_the_versions_of_a_shard():
     apply_all(group, configure(history.then(A, A, B, A)))
 
     assert [held.raised_at for held in group.machine.shards] == [0, TIME, 0, 0]
+    assert group.copy(S0) == {}
 
 
 @pytest.mark.parametrize("state", ["arriving", "frozen", "dropped", "parked"])
