@@ -61,7 +61,7 @@ CHECKS = tuple(Check(CheckKind.AT_LEAST, key, 0) for key in KEYS)
 RESULT = TxnResult((11, 13, 10, 12), (None,) * 4)
 DENIED, SILENCE = PermissionDenied("denied"), not_applied("no leader")
 CONFLICT, NOT_FOUND = Answer(Code.LOCK_CONFLICT), Answer(Code.TRANSACTION_NOT_FOUND)
-MOVED = Answer(Code.SHARD_NOT_LOCAL, (2,))
+MOVED, SHED = Answer(Code.SHARD_NOT_LOCAL, (2,)), RequestShed("group 1 is overloaded")
 STEPS_MAX = 1000
 
 
@@ -212,6 +212,29 @@ def test_any_failed_prepare_aborts_every_participant_without_a_commit():
             assert KEYS[txn.outcome.check] == (b"1a", b"0a")[replies.index(final)], replies
 
 
+def test_w11_a_participant_that_was_never_prepared_is_not_told_the_outcome():
+    for reply in (SHED, DEFERRED):
+        txn = Transaction().run({PrepareAll: [[reply, ok(10)], [CONFLICT, ok(10)]]})
+
+        assert [step.shards for step in txn.all(FinishAll)] == [(0,), (1, 0), (1, 0)], reply
+
+
+def test_a_shed_prepare_is_retried_only_if_a_whole_step_fits_before_the_deadline():
+    for left, outcome in ((PREPARE_SECONDS, TxnResult), (PREPARE_SECONDS / 2, RequestShed)):
+        txn = Transaction()
+        txn.now += TIMEOUT - left
+
+        assert type(txn.run({PrepareAll: [[SHED, ok(10)]]}).outcome) is outcome, left
+
+
+def test_a_deferred_transaction_takes_one_ticket_for_all_of_its_attempts():
+    tickets = [8, 7]
+
+    txn = Transaction(new_ticket=tickets.pop).run({PrepareAll: [[DEFERRED, ok(10)]] * 2})
+
+    assert (txn.outcome, tickets) == (RESULT, [8])
+
+
 def test_a_participant_that_cannot_read_the_command_ends_the_transaction():
     error = IncompatibleCluster("group 1 runs an older release")
 
@@ -356,6 +379,7 @@ def test_a_timeout_names_the_last_obstacle():
         (Unavailable("closed"), "closed"),
         (MOVED, "the transaction's shards moved during the attempt"),
         (CONFLICT, "another transaction held '3a', '2a'"),
+        (DEFERRED, "older transactions had reserved a range with its keys"),
     ):
         txn = Transaction().run({Decide: [reply], QueryOutcome: [ok(0)]}, {Decide: TIMEOUT})
 
@@ -385,7 +409,7 @@ def test_only_a_transaction_with_much_data_gets_extra_time_and_keepalives():
 
 
 def test_only_a_shed_prepare_lengthens_the_next_attempt():
-    shed = [RequestShed("group 1 is overloaded"), ok(10)]
+    shed = [SHED, ok(10)]
 
     overloaded = Transaction().run({PrepareAll: [shed] * 4})
     silent = Transaction().run({PrepareAll: [[SILENCE, ok(10)]] * 4})
@@ -398,7 +422,7 @@ def test_only_a_shed_prepare_lengthens_the_next_attempt():
 
 
 def test_a_shed_piece_lengthens_the_next_attempt_of_a_large_transaction():
-    shed = [RequestShed("group 1 is overloaded")] * len(KEYS)
+    shed = [SHED] * len(KEYS)
 
     txn = Transaction(kind=LargeCoordinator).run({PrepareAll: [shed] * 2})
 

@@ -88,6 +88,9 @@ class Shard:
     def mutation(self, write):
         return c.Mutation(write.op, *self.numbers(), write.key, write.value)
 
+    def hinted(self, write):
+        return c.HintedWrite(*self.numbers(), write.key, write.value, None, c.NO_STAMP)
+
     def commit(self, *writes, checks=(), verified=()):
         parts = (Participant(S0, checks, writes),)
         command = c.Commit(*self.numbers(), parts, (), None, 1, verified)
@@ -198,6 +201,7 @@ def test_i3_a_locked_query_blocks_only_the_writes_that_change_its_result():
     assert shard.prepare(1, checks=(no_entry_with(1),)) == DONE
 
     assert shard.apply(shard.mutation(record(b"a", 1))) == LOCKED
+    assert shard.apply(shard.hinted(record(b"a", 1))) == LOCKED
     assert shard.apply(shard.mutation(record(b"a", 2))).code is Code.OK
 
 
@@ -327,9 +331,8 @@ def test_a_conditional_write_of_an_unverified_unique_value_is_rejected():
 def test_a_hinted_write_of_an_unverified_unique_value_is_a_conflict():
     shard, write = Shard(), record(b"a", 1)
     shard.build(UNIQUE)
-    hinted = c.HintedWrite(*shard.numbers(), write.key, write.value, None, c.NO_STAMP)
 
-    assert shard.apply(hinted).code is Code.VERSION_MISMATCH
+    assert shard.apply(shard.hinted(write)).code is Code.VERSION_MISMATCH
     assert shard.keys(PREFIX) == []
 
 

@@ -6,8 +6,10 @@ import pytest
 
 from shardkv.common.types import Answer, Code
 from shardkv.group.server.admission.proposal_filter import ProposalFilter
-from shardkv.group.statemachine.rows import DATA_KEY_BYTES
+from shardkv.group.statemachine.rows import DATA_KEY_BYTES, generation_prefix, parse_prefix
+from shardkv.group.statemachine.shard import is_garbage
 from shardkv.protocol import commands as c
+from tests.support.memory_rows import MemoryRows
 from tests.support.one_node import in_virtual_time
 from tests.support.shard_states import (
     PREPARED,
@@ -142,3 +144,16 @@ def test_a_shard_number_that_is_out_of_range_is_refused():
 @pytest.mark.parametrize("state", ["serving", "arriving", "frozen", "parked", "dropped"])
 def test_a_shard_counts_as_stored_until_it_is_dropped(state):
     assert (S0 in group_with_shard(state).machine.stored) == (state != "dropped")
+
+
+@pytest.mark.parametrize("state", ["serving", "dropped"])
+def test_only_the_rows_of_a_dropped_shard_are_garbage(state):
+    group = group_with_shard(state)
+
+    garbage = [key for key in group.rows.map if is_garbage(group.rows, key)]
+
+    assert {parse_prefix(key)[0] for key in garbage} == ({S0} if state == "dropped" else set())
+
+
+def test_the_rows_of_a_shard_without_a_record_are_garbage():
+    assert is_garbage(MemoryRows(), generation_prefix(S0, 1) + b"k")

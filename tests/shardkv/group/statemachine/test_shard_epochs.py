@@ -93,6 +93,16 @@ def test_a_restart_does_not_adopt_the_raised_versions_of_an_arriving_shard():
     assert destination.machine.shards[S0].raised_at == 0
 
 
+def test_a_recovery_keeps_the_versions_that_are_above_its_epoch():
+    group, history = sole_owner()
+    apply_all(group, c.RaiseVersions(S0, TIME))
+    _, before = next_ids(group, S0)
+
+    apply_all(group, configure(config_with_new_uuid(history.configs[-1])))
+
+    assert next_ids(group, S0)[1] == before + 1
+
+
 def test_a_shard_needs_a_raise_once_in_each_epoch():
     group, history = sole_owner()
     apply_all(group, configure(config_with_new_uuid(history.configs[-1])))

@@ -1,6 +1,6 @@
 """Tests for a shard's table of prepared parts: its locks, slots, cache and rows."""
 
-from itertools import count, permutations, product
+from itertools import combinations, count, permutations, product
 
 import msgpack
 import pytest
@@ -17,21 +17,24 @@ from shardkv.group.statemachine.transaction_table import (
     TransactionTable,
     decode_commit_record,
     decode_part,
+    encode_part,
 )
 from shardkv.protocol.commands import BatchWrite, Check, CheckKind, Op, TransactionId
+from shardkv.protocol.range_checks import KEYS_END
 from tests.support.memory_rows import MemoryRows
 
 PREFIX = b"shard/"
+RANGES = ((b"b", b"d"), (b"x", b"y"))
 
 
 def txn(seq):
     return TransactionId(2, 1, seq)
 
 
-def part(seq, *, reads=b"", writes=b"", value=b"v", ttl=0, is_piece=False):
+def part(seq, *, reads=b"", writes=b"", value=b"v", ttl=0, is_piece=False, ranges=()):
     """Return a part. The keys in `reads` and `writes` are separated by spaces."""
     prepared = tuple(PreparedWrite(Op.PUT, key, value, 7, ttl) for key in writes.split())
-    return PreparedPart(txn(seq), seq - 1, tuple(reads.split()), prepared, is_piece)
+    return PreparedPart(txn(seq), seq - 1, tuple(reads.split()), prepared, is_piece, ranges)
 
 
 def loaded(rows):
@@ -54,6 +57,36 @@ def test_a_shared_read_lock_is_held_until_its_last_transaction_finishes():
                 is_held = seq != order[-1]
                 assert table.is_locked(key) == is_held, (order, seq, key)
                 assert table.has_conflict((), [BatchWrite(Op.PUT, key)]) == is_held
+
+
+def test_a_range_lock_covers_its_start_and_not_its_end():
+    table = TransactionTable(PREFIX)
+    table.add_part(MemoryRows(), part(1, ranges=RANGES))
+    keys = (b"a", b"b", b"c", b"d", b"e")
+
+    assert [key for key in keys if table.is_locked(key)] == [b"b", b"c"]
+    for start, end in combinations(keys, 2):
+        overlaps = any(start <= key < end for key in (b"b", b"c"))
+        assert table.has_range_lock_on([(start, end)], txn(2)) == overlaps, (start, end)
+        assert not table.has_range_lock_on([(start, end)], txn(1)), (start, end)
+
+
+def test_a_part_locks_the_entries_of_all_of_its_records_until_it_is_finished():
+    rows, table, prepared = MemoryRows(), TransactionTable(PREFIX), part(1, writes=b"a b")
+    table.add_part(rows, prepared)
+
+    table.lock_entries(prepared, {b"a": [b"entry of a"], b"b": [b"entry of b"]})
+
+    assert table.is_locked(b"entry of a") and table.is_locked(b"entry of b")
+    table.pop_part(rows, prepared.id)
+    assert table.write_locks == {}
+
+
+def test_a_range_without_an_end_is_stored_without_the_long_key_that_stands_for_it():
+    prepared = part(1, ranges=((b"a", KEYS_END),))
+
+    assert KEYS_END not in encode_part(prepared)
+    assert decode_part(b"key", encode_part(prepared)) == prepared
 
 
 def test_only_two_checks_of_a_key_are_compatible():
@@ -188,6 +221,9 @@ def test_only_a_small_part_is_kept_in_memory_and_encoded_lazily():
         ("too many keys", part(1, reads=keys, writes=b"a b"), False),
         ("most bytes", part(1, reads=b"a b", writes=b"c d", value=value), True),
         ("too many bytes", part(1, reads=b"a bb", writes=b"c d", value=value), False),
+        ("too many keys and ranges", part(1, reads=keys, ranges=RANGES), False),
+        ("most bytes with ranges", part(1, writes=b"c d", value=value[1:], ranges=RANGES), True),
+        ("too many bytes with ranges", part(1, writes=b"c d", value=value, ranges=RANGES), False),
         ("piece", part(1, writes=b"a", is_piece=True), False),
     ):
         rows, table = LazyOverlay(MemoryRows()), TransactionTable(PREFIX)

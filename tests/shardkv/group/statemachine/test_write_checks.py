@@ -115,3 +115,12 @@ def test_expiring_sessions_removes_all_rows_of_each_idle_one(group):
     assert group.apply(c.ExpireSessions(S0, ((2, 0), (3, 1), (4, 1), (5, 0)))) == ok(2)
 
     assert group.copy(S0).keys() == rows_before
+
+
+def test_a_session_that_is_refused_leaves_the_owners_of_the_others_unchanged():
+    group, _ = sole_owner(sessions_max=2)
+    apply_all(group, c.OpenSessionFor(S0, "web"))
+    before = group.copy(S0)
+
+    assert group.apply(c.OpenSessionFor(S0, "batch")).code is Code.SESSIONS_FULL
+    assert group.copy(S0) == before
