@@ -36,6 +36,33 @@ def test_values_are_not_written_to_a_directory_that_took_the_databases_place(
     run_steadily(main())
 
 
+@pytest.mark.parametrize("rows", [LARGE, BATCH], ids=["large", "batch"])
+def test_values_survive_a_move_of_the_directory_just_before_their_file_is_created(
+    tmp_path: Path, rows: dict[bytes, bytes]
+) -> None:
+    path, moved = tmp_path / "db", tmp_path / "moved"
+
+    async def main() -> None:
+        disk = LevelDB.create(path, LOG_OPTIONS, on_failure=lambda _: None)
+        check = disk.large_values.is_in_place
+
+        def check_then_move() -> bool:
+            if is_in_place := check():
+                path.rename(moved)
+                path.mkdir()
+            return is_in_place
+
+        disk.large_values.is_in_place = check_then_move
+        await disk.sync(list(rows.items()))
+        await disk.close()
+
+        disk = LevelDB.open(moved, LOG_OPTIONS, trust_log=True)
+        assert {key: disk.get(key) for key in rows} == rows
+        await disk.close()
+
+    run_steadily(main())
+
+
 def test_a_missing_wal_is_refused_only_if_the_tables_lack_its_writes(tmp_path: Path) -> None:
     path = tmp_path / "log"
 

@@ -82,7 +82,7 @@ def test_saved_entries_and_hard_state_survive_crash() -> None:
     run(main())
 
 
-@pytest.mark.parametrize("first", [1, 2, 3, 4])
+@pytest.mark.parametrize("first", [1, 2, 3, 4, 5])
 def test_save_replaces_conflicting_suffix(first: int) -> None:
     async def main() -> None:
         storage = Storage()
@@ -91,12 +91,39 @@ def test_save_replaces_conflicting_suffix(first: int) -> None:
 
         await store.save(G1, vote(2), entries(first, "2"))
 
-        expected = [*entries(1, "1 1 1")[: first - 1], *entries(first, "2")]
+        expected = [*entries(1, "1 1 1 1")[: first - 1], *entries(first, "2")]
         assert store.read(G1, Index(1), Index(first + 1), EVERYTHING) == tuple(expected)
         assert store.last(G1) == (first, 2)
         assert before - store.bytes(G1) == (5 - first) * (16 + len(b"1/1"))
         store = await storage.crash(store)
         assert loaded(store) == expected
+
+    run(main())
+
+
+def test_loading_a_log_again_does_not_count_its_entries_twice() -> None:
+    async def main() -> None:
+        store = await one_group(Storage(), "1 1 1")
+        before = store.bytes(G1)
+
+        assert loaded(store) == entries(1, "1 1 1")
+        assert store.bytes(G1) == before
+
+    run(main())
+
+
+def test_a_replica_is_fenced_at_once_and_keeps_its_log() -> None:
+    async def main() -> None:
+        storage = Storage()
+        store = await one_group(storage, "1 1")
+        assert not store.is_fenced(G1)
+
+        saved = store.fence_replica(G1)
+
+        assert store.is_fenced(G1)
+        await saved
+        store = await storage.crash(store)
+        assert store.is_fenced(G1) and loaded(store) == entries(1, "1 1")
 
     run(main())
 

@@ -95,6 +95,22 @@ def test_file_with_a_damaged_catalog_keeps_serving_its_values(tmp_path):
     asyncio.run(main())
 
 
+def test_values_of_a_forgotten_file_no_longer_pass_verification(tmp_path):
+    async def main():
+        flip_bit(batch_files(await create(tmp_path))[0], -1)
+        async with database(tmp_path) as disk:
+            large = disk.large_values
+            (number,) = large.unlisted_files
+            row = next(row for row in disk.stored_rows(*ALL) if large.file_of(row[1]) == number)
+
+            large.forget_unlisted({number})
+
+            with pytest.raises(UnreadableValue, match="already freed"):
+                disk.verify_value(*row)
+
+    asyncio.run(main())
+
+
 def test_number_of_a_lost_file_is_not_used_again(tmp_path):
     async def main():
         path = await create(tmp_path)

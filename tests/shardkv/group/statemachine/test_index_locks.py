@@ -27,7 +27,7 @@ from shardkv.protocol.indexes import (
     with_kind,
 )
 from tests.support.range_checks import range_check
-from tests.support.stores import S0, S3, in_memory_state, ok, served
+from tests.support.stores import S0, S1, S3, in_memory_state, ok, served
 
 PREFIX = b"r/"
 CATALOG_KEY = row_head(CATALOG, PREFIX) + shard_tags(4)[S0]
@@ -343,6 +343,13 @@ def test_the_guard_of_a_dropped_index_is_rejected():
 
     assert shard.commit(guard(UNIQUE)) == NO_INDEX
     assert shard.prepare(1, guard(UNIQUE)) == NO_INDEX
+
+
+def test_a_commit_checks_the_guards_of_each_of_its_shards():
+    shard = Shard()
+    parts = Participant(S0, (), (record(b"a", 1),)), Participant(S1, (), (guard(UNIQUE),))
+
+    assert shard.apply(c.Commit(*shard.numbers(), parts, ticket=1)) == NO_INDEX
 
 
 def test_a_commit_of_an_older_format_writes_the_key_of_a_guard_like_any_other():
