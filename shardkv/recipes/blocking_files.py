@@ -120,7 +120,7 @@ class FileReader(io.BufferedReader):
     It is an `io.BufferedReader`, with the usual `read`, `seek`, `tell` and `close` methods. It
     returns the content that the file had when it was opened, even if the file is replaced or
     deleted later. Reading raises `FileDamaged` if a chunk is missing or corrupt, and `FileReplaced`
-    if the old content expired while the reader was idle for many minutes.
+    if the old content expired because the client could not reach the cluster for several minutes.
 
     Attributes:
         info: The file's metadata when it was opened.

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import logging
+import weakref
 from typing import (
     TYPE_CHECKING,
     Final,
@@ -80,9 +81,11 @@ class FileReader:
         self._chunks: dict[int, asyncio.Task[bytes]] = {}  # Fetched or in flight, and unverified.
         self._next = 0  # The chunk after the one requested last.
         self._ahead = 0  # Read-ahead window, which grows while reads are sequential.
-        self._checked_at = self._loop.time()
+        self._timer: asyncio.TimerHandle | None = None
         self._renewing: asyncio.Task[None] | None = None
         self._closed = False
+        if head.inline is None:
+            self._loop.call_soon_threadsafe(self._schedule_renewal)
 
     async def written_as(self) -> bytes | None:
         """Return the key for which this content was written, or None if it has no record.
@@ -122,7 +125,7 @@ class FileReader:
         Raises:
             FileDamaged: A chunk is missing or corrupt.
             FileReplaced: The file was replaced or deleted, and its old content has expired. This
-                happens only if the reader was idle for many minutes.
+                happens only if the client could not reach the cluster for several minutes.
         """
         end = self.size if size < 0 else min(self.size, self._position + size)
         parts: list[bytes | memoryview] = []
@@ -168,9 +171,9 @@ class FileReader:
 
     async def close(self) -> None:
         """Close the file and cancel any read-ahead."""
-        self._closed = True
-        await cancel_and_wait(*self._chunks.values(), self._renewing)
-        self._chunks.clear()
+        tasks = *self._chunks.values(), self._renewing
+        self._drop()
+        await cancel_and_wait(*tasks)
 
     discard = close
 
@@ -184,9 +187,9 @@ class FileReader:
 
     def _drop(self) -> None:
         self._closed = True
-        for task in (*self._chunks.values(), self._renewing):
-            if task is not None:
-                task.cancel()
+        for work in (*self._chunks.values(), self._timer, self._renewing):
+            if work is not None:
+                work.cancel()
         self._chunks.clear()
 
     async def _chunk(self, number: int, needed: int) -> bytes:
@@ -201,16 +204,10 @@ class FileReader:
         )
         for old in [each for each in self._chunks if not number <= each < last]:
             self._chunks.pop(old).cancel()
-        loop = self._loop
         for each in range(number, last):
             if each not in self._chunks:
-                task = self._chunks[each] = loop.create_task(self._fetch(each))
+                task = self._chunks[each] = self._loop.create_task(self._fetch(each))
                 task.add_done_callback(consume_exception)
-        if loop.time() - self._checked_at > REPLACED_CHECK_SECONDS:
-            self._checked_at = loop.time()
-            self._renewing = start_background_task(
-                self._renew(), "chunk renewal failed; the old content of an open file may expire"
-            )
         task = self._chunks[number]
         try:
             return await wait_shielded(task)
@@ -237,6 +234,15 @@ class FileReader:
         row = await self._store._internals.read_row(self.info.key, self._seconds)
         return references_file(row, self._head.id)
 
+    def _schedule_renewal(self) -> None:
+        """Renew on a timer, because a caller may read from its own buffer for hours.
+
+        The timer's reference is weak, so that a forgotten reader does not keep old content forever.
+        """
+        if not self._closed:
+            reference = weakref.ref(self)
+            self._timer = self._loop.call_later(REPLACED_CHECK_SECONDS, _start_renewal, reference)
+
     async def _renew(self) -> None:
         """Renew the old chunks if the open file was replaced. Permanent chunks are not affected."""
         store = self._store
@@ -249,3 +255,11 @@ class FileReader:
                 await store._internals.set_ttls(keys, None, timeout=self._seconds)
         except ShardKVError as error:
             log.debug("failed to renew the old content of an open file, will retry: %s", error)
+
+
+def _start_renewal(reference: weakref.ref[FileReader]) -> None:
+    if (reader := reference()) is not None:
+        reader._renewing = start_background_task(
+            reader._renew(), "chunk renewal failed; the old content of an open file may expire"
+        )
+        reader._schedule_renewal()

@@ -110,8 +110,7 @@ _ROWS = (
     ),
     (
         "W14", "old file content expires while it is being read", FILES,
-        Edit("shardkv.recipes.file_reader",
-             "loop.time() - self._checked_at > REPLACED_CHECK_SECONDS", "False"),
+        Edit("shardkv.recipes.file_reader", "reader._schedule_renewal()", "pass"),
     ),
     (
         "W15", "a lease mistakes its own write for another client's", LEASES,

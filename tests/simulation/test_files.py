@@ -129,7 +129,7 @@ def test_files_stay_intact_across_node_crashes(seed: int) -> None:
 def test_file_gc_deletes_unreachable_chunks_but_spares_readers(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """An old version stays readable while it is being read. All timeouts are scaled down by 10."""
+    """An old version stays readable while it is open. All timeouts are scaled down by 10."""
     monkeypatch.setattr(file_gc, "SCAN_INTERVAL_SECONDS", 2.0)
     monkeypatch.setattr(file_gc, "GRACE_SECONDS", 6.0)
     monkeypatch.setattr(file_gc, "CHUNK_RETENTION_SECONDS", 90.0)
@@ -154,13 +154,15 @@ def test_file_gc_deletes_unreachable_chunks_but_spares_readers(
             await asyncio.sleep(23)
         left = len([row async for row in kv.list(HIDDEN)])
         assert left == 2 * 4, "two versions must remain, each with 3 chunks and a record"
-        late = await files.open("f")
+        forgotten = await files.open("f")
+        info, head = forgotten.info, forgotten._head
         await files.delete("f")
         await old.close()
+        del forgotten
         await asyncio.sleep(300)
         assert [row.key async for row in kv.list(HIDDEN)] == []
         with pytest.raises(FileReplaced):
-            await late.read()
+            await file_reader.FileReader(kv, info, head, 5.0).read()
         await kv.close()
 
     run(scenario())

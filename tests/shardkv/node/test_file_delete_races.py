@@ -19,7 +19,6 @@ from shardkv.errors import (
     CheckFailed,
     FileExists,
     FileNotWritten,
-    FileReplaced,
     NoSuchFile,
     NotAFile,
     OutcomeUnknown,
@@ -490,29 +489,29 @@ async def test_one_round_visits_every_record() -> None:
 # The collector and readers
 
 
-@pytest.mark.slow
+@pytest.mark.parametrize("end", ["close", "drop", "garbage collection"])
 @in_virtual_time
-async def test_a_reader_renews_a_deleted_file_without_making_it_permanent(
-    monkeypatch: pytest.MonkeyPatch,
+async def test_a_deleted_file_is_renewed_exactly_while_it_is_open(
+    monkeypatch: pytest.MonkeyPatch, end: str
 ) -> None:
+    """The reader fetches nothing for a long time, as if its caller were reading from a buffer."""
     monkeypatch.setattr(file_reader, "REPLACED_CHECK_SECONDS", KEPT / 4)
     async with open_store(OLD) as store:
-        reader, idle = await store.files.open("f"), await store.files.open("f")
+        reader = await store.files.open("f")
         await store.files.delete("f")
-        await store.notice()
-        await store.collector.collect()
 
-        for _ in range(3):
-            await asyncio.sleep(KEPT / 2)
-            reader.seek(0)
-            assert await reader.read() == OLD
+        await store.collect()
+
+        assert await reader.read() == OLD
         assert await store.expiring(await store.chunks()) == [True] * CHUNKS
-
+        if end == "close":
+            await reader.close()
+        elif end == "drop":
+            reader.drop()
+        else:
+            del reader
         await asyncio.sleep(KEPT * 1.5)
-        with pytest.raises(FileReplaced):
-            await idle.read()
-        await reader.close()
-        await idle.close()
+        assert await store.chunks() == []
 
 
 @pytest.mark.parametrize(

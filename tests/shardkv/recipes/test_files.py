@@ -327,10 +327,9 @@ def test_replaced_file_stays_readable_until_collected(
             assert await old.read() == LONG
             await asyncio.sleep(0.1)
         await old.close()
-        late = file_reader.FileReader(kv, old.info, old._head, 5.0)
         await clean.until_gone(kv)
         with pytest.raises(FileReplaced):
-            await late.read()
+            await file_reader.FileReader(kv, old.info, old._head, 5.0).read()
 
     run_with_client(tmp_path, scenario)
 

@@ -7,6 +7,7 @@ content that it opened, and no unreachable data may remain at the end.
 """
 
 import asyncio
+from contextlib import AsyncExitStack
 from random import Random
 from types import SimpleNamespace
 from typing import Any
@@ -108,19 +109,19 @@ class World:
     async def read(self) -> None:
         """Read a file at intervals for up to a few hours, while other programs write."""
         rng, name = self.rng, self.rng.choice(NAMES)
-        try:
-            since = len(self.may_be[name]) - 1
-            reader = await self.files.open(name)
-            whole = await reader.read()
-        except ShardKVError:
-            return  # the file does not exist, or the store is unavailable
-        assert any(whole in known for known in self.may_be[name][since:])
-        self.seen += 1
-        until = self.keys.loop.time() + rng.choice((0, 0, HOUR, 3 * HOUR))
-        while self.keys.loop.time() < until:
-            await self.look(reader, whole)
-            await asyncio.sleep(rng.choice((1, 60, 200)))
-        await reader.close()
+        since = len(self.may_be[name]) - 1
+        async with AsyncExitStack() as stack:
+            try:
+                reader = await stack.enter_async_context(self.files.open(name))
+                whole = await reader.read()
+            except ShardKVError:
+                return  # the file does not exist, or the store is unavailable
+            assert any(whole in known for known in self.may_be[name][since:])
+            self.seen += 1
+            until = self.keys.loop.time() + rng.choice((0, 0, HOUR, 3 * HOUR))
+            while self.keys.loop.time() < until:
+                await self.look(reader, whole)
+                await asyncio.sleep(rng.choice((1, 60, 200, HOUR)))
 
     async def look(self, reader: FileReader, whole: bytes) -> None:
         begin, size = self.rng.randrange(len(whole) or 1), self.rng.choice((1, 15, -1))
