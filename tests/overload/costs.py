@@ -11,6 +11,7 @@ from unittest.mock import patch
 from shardkv.client.engine.operation import Pending
 from shardkv.group.server.change_feed import RecentChanges
 from shardkv.group.statemachine.indexes import ShardIndexes
+from simulator.directory_checker import DirectoryChecker
 from simulator.index_checker import IndexChecker
 from simulator.spikes.service_rate import Cost, Costs, finite_service_rate
 from simulator.store_invariants import StoreInvariants
@@ -107,7 +108,11 @@ def charging(processes, disk_class):
         stack.enter_context(patch.object(ShardIndexes, "entries", charged_entries))
         # These checkers scan whole shards, but a real node does not run them.
         stack.enter_context(patch.object(StoreInvariants, "_apply_delete_range", check_for_free))
-        for name in ("before_command", "after_command"):
-            free = reading.for_free(getattr(IndexChecker, name))
-            stack.enter_context(patch.object(IndexChecker, name, free))
+        for checker, name in (
+            (IndexChecker, "before_command"),
+            (IndexChecker, "after_command"),
+            (DirectoryChecker, "_check"),
+        ):
+            free = reading.for_free(getattr(checker, name))
+            stack.enter_context(patch.object(checker, name, free))
         yield reading
