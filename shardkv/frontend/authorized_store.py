@@ -7,6 +7,7 @@ unavailable until it is declared here.
 """
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import ExitStack
 from functools import wraps
 from typing import Any, Concatenate, Literal, overload
 
@@ -341,8 +342,11 @@ class AuthorizedFiles:
         cannot be trusted. The native protocol does the same
         (`shardkv/group/server/chunk_owners.py`).
         """
-        reader = await opening  # no chunk is read yet, so there is nothing to close
-        if ALL not in self._store.permissions.reads:
+        reader = await opening
+        if ALL in self._store.permissions.reads:
+            return reader
+        with ExitStack() as unless_returned:
+            unless_returned.callback(reader.drop)
             key = await reader.written_as()
             if key is None and not await reader._is_current():
                 # The file was replaced and its record collected. The new head is authorized in
@@ -350,6 +354,7 @@ class AuthorizedFiles:
                 return await self._open_authorized(opening)
             if key is None or not self._store.permissions.may_read(key):
                 raise denial_error(self._store.permissions.name, "read this file")
+            unless_returned.pop_all()
         return reader
 
     def list(self, prefix: bytes | str = b"", **options: Any) -> AsyncIterator[FileInfo]:

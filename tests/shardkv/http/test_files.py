@@ -12,6 +12,7 @@ from shardkv.errors import VersionMismatch
 from shardkv.http.files import parse_range
 from shardkv.http.message import Headers
 from shardkv.http.problems import Problem
+from shardkv.recipes.files import FileReader
 from tests.support.http import World, with_world
 
 DATA = random.Random(7).randbytes(1_200_000)
@@ -278,5 +279,27 @@ def test_a_page_of_files_says_whether_more_follow(tmp_path: Path) -> None:
         for query, keys, more in (("", "ab", True), ("&after=a", "bc", False)):
             page = (await world.http.get(f"/files?limit=2{query}")).json()
             assert ([file["key"] for file in page["files"]], page["more"]) == ([*keys], more)
+
+    with_world(tmp_path, scenario)
+
+
+@pytest.mark.slow
+def test_every_kind_of_response_closes_the_file(tmp_path: Path, monkeypatch) -> None:
+    readers = []
+    monkeypatch.setattr(FileReader, "_schedule_renewal", lambda reader: readers.append(reader))
+
+    async def scenario(world: World) -> None:
+        tag = (await world.http.ask("PUT", "/files/f", DATA)).headers["etag"]
+        for method, headers, status in (
+            ("GET", {}, 200),
+            ("HEAD", {}, 200),
+            ("GET", {"if-none-match": tag}, 304),
+            ("GET", {"if-match": '"other"'}, 412),
+            ("GET", {"range": "bytes=9999999-"}, 416),
+        ):
+            assert (await world.http.ask(method, "/files/f", headers=headers)).status == status
+            await world.http.ask("GET", "/files/absent")  # The first request has now ended.
+
+            assert readers.pop()._closed, (method, status)
 
     with_world(tmp_path, scenario)
