@@ -8,8 +8,10 @@ import json
 import os
 import resource
 import signal
+import socket
 import sys
 from collections.abc import Callable, Generator, Sequence
+from contextlib import suppress
 from typing import Final, NamedTuple
 
 import pytest
@@ -23,6 +25,8 @@ OPTIONS: Final = (
 SLOWDOWN_MAX: Final = 5
 """A test fails if it exceeds this multiple of its usual CPU time, plus `EXTRA_SECONDS`."""
 EXTRA_SECONDS: Final = 2.0
+BLOCKED_SECONDS_MAX: Final = 60.0
+"""Takes the place of `EXTRA_SECONDS` in a limit on real time, because a deadlock uses no CPU."""
 READY: Final = "ready\n"
 
 
@@ -54,18 +58,22 @@ def run_tests(
     """
     remaining = list(items)
     while remaining:
-        read_fd, write_fd = os.pipe()
+        reading, writing = socket.socketpair()
         child = os.fork()
         if not child:
-            os.close(read_fd)
-            _run_in_child(remaining, write_fd, setup, collect, usual_seconds)
-        os.close(write_fd)
+            reading.close()
+            _run_in_child(remaining, writing.fileno(), setup, collect, usual_seconds)
+        writing.close()
         os.setpgid(child, child)
         try:
-            with open(read_fd) as lines:
+            with reading, reading.makefile() as lines, suppress(TimeoutError):
                 if lines.readline() != READY:
                     raise RuntimeError("setup failed in the child process")
-                for line in lines:
+                while remaining:
+                    seconds = SLOWDOWN_MAX * usual_seconds(remaining[0]) + BLOCKED_SECONDS_MAX
+                    reading.settimeout(seconds)
+                    if not (line := lines.readline()):
+                        break
                     remaining.pop(0)
                     yield TrialResult(*json.loads(line))
         finally:

@@ -105,3 +105,34 @@ def test_the_tool_fails_until_the_tests_detect_every_mutant(tmp_path):
     assert run(unrelated) == (1, f"0 of {total} mutants were detected")
     assert run(direct, "--some", "3") == (0, "3 of 3 mutants were detected")
     assert run(unrelated, "--survivors") == (1, f"0 of {total - 3} mutants were detected")
+
+
+DEADLOCK = """
+import threading
+
+def test_blocked():
+    threading.Event().wait()
+
+def test_next():
+    pass
+"""
+FORKED = """
+import sys
+from tests.scorecard import forked
+
+def run(session):
+    results = forked.run_tests(session.items, usual_seconds=lambda item: blocked.get(item.name, 60))
+    print([result.passed for result in results])
+
+blocked, forked.BLOCKED_SECONDS_MAX = {"test_blocked": 0}, 0.1
+forked.with_collected_tests(sys.argv[1:], run, "--capture=no")
+"""
+
+
+@pytest.mark.slow
+def test_a_deadlocked_test_fails_and_the_next_one_runs(tmp_path):
+    (file := tmp_path / "test_deadlock.py").write_text(DEADLOCK)
+
+    output = subprocess.check_output([sys.executable, "-c", FORKED, file], cwd=ROOT, text=True)
+
+    assert output == "[False, True]\n"
