@@ -4,6 +4,7 @@ import asyncio
 import errno
 import os
 import re
+import shutil
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -270,6 +271,27 @@ def test_data_store_hard_links_value_files_of_the_log(tmp_path: Path) -> None:
         assert [data.get(b"d%d" % n) for n in range(3)] == [b"of a row" + v for v in values]
         for disk in (log, data):
             await disk.close()
+
+    asyncio.run(main())
+
+
+def test_obsolete_file_is_not_removed_from_a_copy_that_took_the_databases_place(
+    tmp_path: Path,
+) -> None:
+    async def main() -> None:
+        disk = LevelDB.create(path := tmp_path / "db", SHORT)
+        disk.write([(b"k", b"old" * 100)])
+        await disk.flush()
+        view = disk.snapshot()
+        disk.write([(b"k", b"new")])
+        await disk.flush()
+        shutil.copytree(path.rename(tmp_path / "moved"), path)
+
+        view.close()
+        await removed(disk)
+
+        assert len(files(path)) == 1
+        await disk.close()
 
     asyncio.run(main())
 

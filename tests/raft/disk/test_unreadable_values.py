@@ -6,8 +6,9 @@ import os
 
 import pytest
 
+from raft.disk.large_values import references
 from raft.disk.large_values import store as large_store
-from raft.errors import SnapshotDamaged, StorageFailed, UnreadableValue
+from raft.errors import DataUnusable, SnapshotDamaged, StorageFailed, UnreadableValue
 from tests.support.batch_files import ALL, batch_files, database, deletes, flip_bit, rows, store
 
 OWN_FILE = {b"own": os.urandom(2000)}
@@ -107,6 +108,30 @@ def test_values_of_a_forgotten_file_no_longer_pass_verification(tmp_path):
 
             with pytest.raises(UnreadableValue, match="already freed"):
                 disk.verify_value(*row)
+
+    asyncio.run(main())
+
+
+def test_marker_in_a_file_of_its_own_is_read_with_the_checksum(tmp_path):
+    async def main():
+        flip_bit(own_file(await create(tmp_path)), 20)
+        async with database(tmp_path) as disk:
+            with pytest.raises(UnreadableValue):
+                disk.has_marker(*next(disk.stored_rows(b"own", b"own!")), b"marker", 0)
+
+    asyncio.run(main())
+
+
+def test_failure_to_open_an_intact_catalog_prevents_the_start(tmp_path, monkeypatch):
+    def read_range(*_):
+        raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
+
+    async def main():
+        await create(tmp_path)
+        monkeypatch.setattr(references, "read_range", read_range)
+        with pytest.raises(DataUnusable, match=os.strerror(errno.EMFILE)):
+            async with database(tmp_path):
+                pass
 
     asyncio.run(main())
 
