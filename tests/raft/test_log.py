@@ -79,6 +79,7 @@ def test_slice_respects_byte_limit_but_returns_one_entry() -> None:
     assert log.slice(at(2), at(5), 1) == entries("1 1 1 1")[1:2]
     assert log.slice(at(2), at(5), 2 * size) == entries("1 1 1 1")[1:3]
     assert log.slice(at(2), at(4), BIG) == entries("1 1 1 1")[1:3]
+    assert log.reads == 3
 
 
 def test_truncation_restores_previous_membership() -> None:
