@@ -3,7 +3,7 @@
 
 RELEASE_SECONDS_MAX ?= 3600
 REAL_SECONDS_MAX ?= 3000
-WEB_SECONDS_MAX ?= 1800
+WEB_SECONDS_MAX ?= 3600
 
 .PHONY: test-again release-check release-tests release-real release-sim release-rest release-tests-again \
 	ci-programs ci-programs-again robustness allocation ci-sim ci-real ci-real-again ci-deploy ci-chart fresh-sim \

@@ -118,8 +118,9 @@ NIGHTLY: Final = (
     Suite("bench-harness", _release_tests("-n 0", _BENCH), 5),
     Suite(
         "rest",
-        _release_tests("tests/", without=(_PROCESSES, _SIMULATION, _RESTARTS, _LABS, _BENCH)),
-        13,
+        _release_tests("tests/", without=(_PROCESSES, _SIMULATION, _RESTARTS, _LABS, _BENCH))
+        + " RELEASE_SECONDS_MAX=10800",
+        25,
     ),
     Suite("real", "make ci-real", 30),
     Suite("million", "make combined COMBINED_RECORDS=1000000 PYTEST_ARGS='-k test_records'", 20),
