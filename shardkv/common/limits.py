@@ -59,6 +59,8 @@ INDEX_FIELD_BYTES_MAX: Final = 256
 INDEX_PREFIX_BYTES_MAX: Final = 256
 INDEX_LIST_ITEMS_MAX: Final = 256
 """The items of an indexed list. This is a format, and keeps a reverse row below 1 MiB."""
+TEXT_CONDITIONS_MAX: Final = 16
+"""The conditions of a query that arrives as text, from the command line or over HTTP."""
 VERIFIED_INDEXES_MAX: Final = 64
 """The unique indexes in which one transaction may give records new values."""
 INDEX_STEP_KEYS_MAX: Final = 256

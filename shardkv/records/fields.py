@@ -105,6 +105,8 @@ class ViewField:
         """Return the term of this field in a decoded record, or in its part at some depth."""
         value = unwrapped(record)
         for member in self._members[depth:]:
+            if value is None:
+                break
             found = value if isinstance(value, Mapping) else _fields_with_tag(value)
             value = unwrapped(found.get(member.attribute))
         definition, to_json = self.definition._replace(kind=kind), self.values.to_json
@@ -151,6 +153,7 @@ def view_field(codec: ModelCodec | None, name: str) -> ViewField:
     """
     is_list, name = name.endswith(LIST_SUFFIX), name.removesuffix(LIST_SUFFIX)
     parts = name.split(".") if "." in name or not all(name.split("__")) else name.split("__")
+    check_fields([".".join(parts)])  # The work below grows faster than the name's length.
     variants = [_JSON] if codec is None else [*codec.variants(codec.shape)]
     path: list[tuple[list[Member], bool]] = []
     runs_code = False
@@ -207,7 +210,8 @@ def _items_of(
 def _find(path: str, owners: list[Variant], parts: list[str]) -> tuple[list[Member], int]:
     """Return the next member in each variant that has it, and how many parts its name takes."""
     declared = [member for owner in owners for member in owner.members or ()]
-    for length in range(len(parts), 0, -1):
+    longest = len(parts) if declared else 1  # Only a model can declare a name that contains `__`.
+    for length in range(longest, 0, -1):
         name = "__".join(parts[:length])
         found = [each for each in declared if each.attribute == name]
         found = found or [each for each in declared if each.stored == name]

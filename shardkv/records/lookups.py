@@ -9,13 +9,14 @@ from copy import copy
 from typing import TYPE_CHECKING
 
 from shardkv.client.indexes.catalogs import read_catalog
+from shardkv.common.limits import TEXT_CONDITIONS_MAX
 from shardkv.errors import InvalidArgument, NoIndex
 from shardkv.protocol.index_fields import LIST_SUFFIX, Kind
 from shardkv.protocol.indexes import Index, IndexState, check_prefix
 from shardkv.records.async_view import Query
 from shardkv.records.fields import ViewField, view_field
 from shardkv.records.schema import Schema
-from shardkv.records.text_conditions import parse_condition
+from shardkv.records.text_conditions import TextCondition, parse_condition
 
 if TYPE_CHECKING:
     from shardkv.client.stores import ViewStore
@@ -32,6 +33,10 @@ class Lookup:
     """
 
     def __init__(self, prefix: bytes, where: Sequence[str], order: str | None) -> None:
+        if len(where) > TEXT_CONDITIONS_MAX:
+            raise InvalidArgument(
+                f"a query is limited to {TEXT_CONDITIONS_MAX} conditions, but this has {len(where)}"
+            )
         self._prefix = prefix
         # The advice for a missing index names the fields in this order.
         self._conditions = sorted(map(parse_condition, where), key=lambda each: each.is_range)
@@ -91,11 +96,15 @@ class Lookup:
         """Where one query cannot cover both numbers and text, return the one that has matches."""
         queries = [Query(store, schema, {})]
         ordered = None if self._order is None else schema.field(self._order.removeprefix("-"))
+        by_field: dict[str, list[TextCondition]] = {}
         for condition in self._conditions:
-            name, field = f"{condition.path}__{condition.operator}", schema.field(condition.path)
-            is_ordered = ordered is not None and field.name == ordered.name
-            arguments = condition.arguments(field.definition.kind, is_ordered)
-            queries = [query.where(**{name: each}) for query in queries for each in arguments]
+            by_field.setdefault(schema.field(condition.path).name, []).append(condition)
+        for name, conditions in by_field.items():
+            is_ordered = ordered is not None and name == ordered.name
+            kind = schema.kind(conditions[0].path)
+            queries = [
+                each for query in queries for each in _narrowed(query, conditions, kind, is_ordered)
+            ]
         if self._order is not None:
             queries = [query.order_by(self._order) for query in queries]
         if len(queries) > 1:
@@ -126,6 +135,24 @@ class _IndexSchema(Schema[bytes]):
 
     def kind(self, name: str) -> Kind:
         return self.field(name).definition.kind
+
+
+def _narrowed(
+    query: Query[bytes], conditions: Sequence[TextCondition], kind: Kind, is_ordered: bool
+) -> list[Query[bytes]]:
+    """Apply the conditions of one field, and return a query for each reading of their text.
+
+    A value is a number or text, but never both, so all conditions take the same reading.
+    """
+    first = last = query
+    is_ambiguous = False
+    for condition in conditions:
+        name = f"{condition.path}__{condition.operator}"
+        arguments = condition.arguments(kind, is_ordered)
+        first = first.where(**{name: arguments[0]})
+        last = last.where(**{name: arguments[-1]})
+        is_ambiguous |= len(arguments) > 1
+    return [first, last] if is_ambiguous else [first]
 
 
 def _spellings(paths: Iterable[str]) -> set[str]:

@@ -52,6 +52,9 @@ class MsgspecCodec(ModelCodec):
             is_helpful = isinstance(error, TypeError) and dataclasses.is_dataclass(model)
             raise unusable_model(model, f"{error}{advice * is_helpful}") from error
         nodes = [node for node in _nodes(shape) if hasattr(node, "fields")]
+        # msgspec compares a stored name with the UTF-8 form that Python caches in the field's name.
+        # Unless that name is ASCII, the cache is empty until msgspec has encoded it once.
+        msgspec.json.encode([field.encode_name for node in nodes for field in node.fields])
         hooks = [hook for node in _nodes(shape) if (hook := _hook(node))]
         classes = {get_origin(node.cls) or node.cls: node for node in nodes}
         super().__init__(shape, classes, hooks)

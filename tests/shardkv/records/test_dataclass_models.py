@@ -26,6 +26,7 @@ from typing import (
 )
 from uuid import UUID
 
+import msgspec
 import pydantic
 import pytest
 from hypothesis import given, settings
@@ -368,3 +369,22 @@ def test_a_wrong_value_is_refused_with_the_name_of_its_field(hint, value):
 def test_a_stored_value_that_does_not_fit_is_reported(hint, text):
     with pytest.raises(DecodeError, match=r"`\$\.value"):
         load(holder(hint), f'{{"value":{text}}}')
+
+
+MODELS_WITH_FIELD = {
+    "dataclass": lambda name: make_dataclass("Box", [(name, int, 0)]),
+    "slots": lambda name: make_dataclass("Box", [(name, int, 0)], slots=True),
+    "required": lambda name: make_dataclass("Box", [(name, int)]),
+    "dictionary": lambda name: TypedDict("Box", {name: int}, total=False),
+    "struct": lambda name: msgspec.defstruct("Box", [(name, int, 0)]),
+}
+
+
+@pytest.mark.parametrize("kind", MODELS_WITH_FIELD)
+def test_a_name_that_is_not_ascii_is_read_before_anything_is_written(kind):
+    name = f"größe_{kind}"  # Python caches a string's UTF-8 form, so no other test may use it.
+    model = holder(list[MODELS_WITH_FIELD[kind](name)])
+
+    record = load(model, f'{{"value":[{{"{name}":5}}]}}')
+
+    assert msgspec.to_builtins(record) == {"value": [{name: 5}]}

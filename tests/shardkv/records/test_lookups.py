@@ -11,6 +11,7 @@ import pydantic
 import pytest
 
 import shardkv
+from shardkv.records.async_view import Query
 from shardkv.records.lookups import Lookup
 from shardkv.records.tables import Table, to_json
 from tests.support.simulated_cli import simulated_cli
@@ -184,6 +185,45 @@ def test_an_order_covers_all_readings_of_a_condition(store):
     assert store.find("plain/", "id=36", "at__gte=2", "at__lt=9", order="-at") == ["number", "text"]
     assert store.find("plain/", "id__in=1234,0", order="-id") == ["short", "flag"]
     assert store.find("order/", order="-price") == ["2", "1", "0"]
+
+
+def test_repeated_conditions_do_not_multiply_the_queries(store, monkeypatch):
+    first, asked = Query.first, []
+
+    def counted(query, **options):
+        asked.append(query)
+        return first(query, **options)
+
+    monkeypatch.setattr(Query, "first", counted)
+    lookup = Lookup(b"plain/", ["id=1234"] * 8, "id")
+
+    assert store.wait(lookup.count(store.kv)) == 1
+    assert len(asked) == 2, "one for numbers, and one for text"
+
+
+def test_conditions_with_one_and_two_readings_combine(store):
+    assert store.find("plain/", "id__in=01234,7", "id=01234", order="id") == ["zip"]
+    assert store.find("plain/", "id__in=1234,36", "id:=1234", order="id") == ["short"]
+    assert store.find("plain/", "id=36", 'id:="36"', order="id") == ["text"]
+
+
+def test_the_number_of_conditions_is_checked_before_they_are_parsed(store):
+    assert store.find("plain/", *["id=1234"] * 16) == ["short"]
+    with pytest.raises(shardkv.InvalidArgument, match="limited to 16 conditions"):
+        Lookup(b"plain/", ["malformed"] * 17, None)
+
+
+@pytest.mark.parametrize("separator", [".", "__"])
+def test_the_length_of_a_name_is_checked_before_it_is_resolved(store, separator):
+    longest = f"a{separator}" * 127 + "bb"
+    Lookup(b"plain/", [f"{longest}=1"], longest)
+
+    for name in (f"{longest}b", longest * 100):
+        for where, order in [([f"{name}=1"], None), ([], name)]:
+            with pytest.raises(shardkv.InvalidArgument, match="limited to 256 bytes"):
+                Lookup(b"plain/", where, order)
+        with pytest.raises(shardkv.InvalidArgument, match="limited to 256 bytes"):
+            store.kv.view("order/", Order).where(**{name: 1})
 
 
 def test_the_index_of_a_model_with_validators_is_queried_by_the_stored_values(store):
