@@ -19,7 +19,7 @@
 name: shardkv-6
 
 x-node: &node
-  image: shardkv:0.10.0
+  image: shardkv:0.11.0
   build:
     context: ../..
     dockerfile: deploy/Dockerfile

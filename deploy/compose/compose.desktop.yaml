@@ -13,7 +13,7 @@
 name: shardkv-3
 
 x-container: &container
-  image: shardkv:0.10.0
+  image: shardkv:0.11.0
   build:
     context: ../..
     dockerfile: deploy/Dockerfile

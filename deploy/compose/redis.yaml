@@ -14,7 +14,7 @@ services:
   # creates a new namespace when a container restarts, so if the gateway owned the namespace,
   # restarting it would disconnect the application.
   redis-network:
-    image: shardkv:0.10.0
+    image: shardkv:0.11.0
     build:
       context: ../..
       dockerfile: deploy/Dockerfile
@@ -29,7 +29,7 @@ services:
     security_opt: ["no-new-privileges:true"]
 
   redis:
-    image: shardkv:0.10.0
+    image: shardkv:0.11.0
     build:
       context: ../..
       dockerfile: deploy/Dockerfile

@@ -22,7 +22,7 @@ spec:
       securityContext: {fsGroup: 65532}
       initContainers:
         - name: redis
-          image: "shardkv:0.10.0"
+          image: "shardkv:0.11.0"
           # A native sidecar starts listening before the application starts, and stops after it.
           restartPolicy: Always
           args: [redis, --listen, "127.0.0.1:6379", --http, "127.0.0.1:7402"]

@@ -10,7 +10,7 @@ metadata:
   labels:
     app.kubernetes.io/name: shardkv
     app.kubernetes.io/instance: shardkv
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/component: node
 spec:
   maxUnavailable: 1
@@ -29,7 +29,7 @@ metadata:
   labels:
     app.kubernetes.io/name: shardkv
     app.kubernetes.io/instance: shardkv
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/component: node
 automountServiceAccountToken: false
 ---
@@ -42,7 +42,7 @@ metadata:
   labels:
     app.kubernetes.io/name: shardkv
     app.kubernetes.io/instance: shardkv
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/component: node
 spec:
   clusterIP: None
@@ -78,7 +78,7 @@ metadata:
   labels:
     app.kubernetes.io/name: shardkv
     app.kubernetes.io/instance: shardkv
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/component: node
 spec:
   type: ClusterIP
@@ -106,7 +106,7 @@ metadata:
   labels:
     app.kubernetes.io/name: shardkv
     app.kubernetes.io/instance: shardkv
-    app.kubernetes.io/version: "0.10.0"
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/component: node
 spec:
   serviceName: shardkv-nodes
@@ -130,7 +130,7 @@ spec:
       labels:
         app.kubernetes.io/name: shardkv
         app.kubernetes.io/instance: shardkv
-        app.kubernetes.io/version: "0.10.0"
+        app.kubernetes.io/version: "0.11.0"
         app.kubernetes.io/component: node
     spec:
       serviceAccountName: shardkv
@@ -154,7 +154,7 @@ spec:
                   app.kubernetes.io/instance: shardkv
       containers:
         - name: node
-          image: "shardkv:0.10.0"
+          image: "shardkv:0.11.0"
           imagePullPolicy: IfNotPresent
           args: [auto]
           env:

@@ -4,4 +4,4 @@ TYPE_CHECKING = False  # `import shardkv` loads this module, and `typing` is slo
 if TYPE_CHECKING:
     from typing import Final
 
-__version__: Final = "0.10.0"
+__version__: Final = "0.11.0"

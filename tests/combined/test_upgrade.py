@@ -28,7 +28,7 @@ def node_versions(cluster: SecureCluster) -> list[str]:
     return [cluster.get_json(node, "/status")["version"] for node in cluster.nodes]
 
 
-@pytest.mark.parametrize("release", ["0.9.0"])
+@pytest.mark.parametrize("release", ["0.10.0"])
 def test_a_rolling_upgrade_succeeds_during_a_bulk_load(release: str, tmp_path: Path) -> None:
     old_source = tmp_path / "old"
     old_program = version_of(RELEASES[release], old_source)

@@ -20,7 +20,7 @@ from shardkv.cluster.backup.restore import RestoreOptions, restore_to
 from tests.formats.make_history import HERE, digests_of
 from tests.support.following import EPOCH, History
 
-RELEASES = ["0.6.0+early", "0.6.0", "0.7.0", "0.9.0"]
+RELEASES = ["0.6.0+early", "0.6.0", "0.7.0", "0.9.0", "0.10.0"]
 """The versions that recorded a history. A `+` suffix marks a commit before the release."""
 
 

@@ -14,15 +14,8 @@ from tests.formats.interface import ROOT, facts
 from tests.support.platforms import IS_LINUX
 
 RECORDED = Path(__file__).with_name("interface.txt").read_text().splitlines()
-REMOVED = (
-    *("once", "--request-id", "get_living", "Living", "Listed", "Done", "--above-version"),
-    *("NamesFull", "RequestNameReused", "NotAllowed", "NotLoggedIn", "--lose-kept"),
-    *("--skip-incomplete", "skip_incomplete"),
-    *("shardkv_key_index_bytes", "shardkv_key_index_hits_total", "shardkv_key_index_misses_total"),
-)
+REMOVED: frozenset[str] = frozenset()
 """The names that were removed on purpose."""
-CHANGED = re.compile(r"python \S+\.([Aa]dd|[Aa]ppend) takes ttl .*, else None")
-"""The facts that were changed on purpose: these writes now keep a key's TTL by default."""
 
 
 @pytest.fixture(scope="module")
@@ -53,15 +46,11 @@ def names_in(fact: str) -> list[str]:
 
 
 def test_recorded_public_interface_is_still_provided(today: set[str]) -> None:
-    kept = [fact for fact in RECORDED if set(REMOVED).isdisjoint(names_in(fact))]
-    missing = [fact for fact in kept if not holds(fact, today) and not CHANGED.fullmatch(fact)]
+    changelog = names_in((ROOT / "CHANGELOG.md").read_text().split("\n## ")[1])
+    kept = [fact for fact in RECORDED if REMOVED.isdisjoint(names_in(fact))]
+    missing = [fact for fact in kept if not holds(fact, today)]
     if not IS_LINUX:  # The Prometheus client reads these from /proc.
         missing = [fact for fact in missing if not fact.startswith("metric process_")]
 
     assert not missing, "\n".join(missing)
-
-
-@pytest.mark.parametrize("name", REMOVED)
-def test_a_removed_name_has_an_upgrade_step(name: str) -> None:
-    assert any(name in names_in(fact) for fact in RECORDED)
-    assert name in names_in((ROOT / "CHANGELOG.md").read_text())
+    assert REMOVED.issubset(changelog), "each removed name needs an upgrade step"

@@ -31,7 +31,7 @@ from tests.support.redis_wire import real_server
 from tests.support.versions import RELEASES, version_of
 
 pytestmark = pytest.mark.release
-PREVIOUS = "0.9.0"
+PREVIOUS = "0.10.0"
 KEYS = [f"bulk/{number:05}" for number in range(2 * limits.TRANSACTION_OPERATIONS_MAX)]
 READ_EVERYTHING = [("MGET", *KEYS), *[read for kind in READ_ALL for read in read_all(kind, kind)]]
 
@@ -265,7 +265,7 @@ def test_a_rolling_upgrade_under_load_keeps_all_data_and_settings(tmp_path: Path
             command(cluster, "backup", "verify", str(upgrade.history.directory))
 
 
-@pytest.mark.parametrize("release", ["0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0"])
+@pytest.mark.parametrize("release", ["0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0"])
 def test_an_older_release_upgrades_after_all_nodes_stop(release: str, tmp_path: Path) -> None:
     old = version_of(RELEASES[release], tmp_path / "old")
     with old_cluster(tmp_path, old) as cluster, model_server(tmp_path) as real:

@@ -17,7 +17,7 @@ from tests.support.containers import Namespace
 from tests.support.processes import environment, is_running, wait_for
 from tests.support.versions import RELEASES, version_of
 
-OLD_RELEASE = "0.9.0"
+OLD_RELEASE = "0.10.0"
 _PROGRAM = f"""#!/bin/sh
 if [ "$1" = ctl ] && [ -n "$CTL_TIMEOUT" ]; then set -- "$@" --timeout "$CTL_TIMEOUT"; fi
 exec {sys.executable} -m shardkv "$@"

@@ -51,6 +51,8 @@ RELEASE_0_8 = "c1c4538137adcb211f592481883cefcf19b6aa3a"
 """0.8.0, the first release with batch files, and the last whose views are LevelDB snapshots."""
 RELEASE_0_9 = "cbca21b0facebfcdd96e8406e589a13e9deff9dc"
 """0.9.0, the first release with ranges in transactions and with indexes."""
+RELEASE_0_10 = "39f351b34da97cc971ce0ff462239d8691559c85"
+"""0.10.0, the first release with the key directory, and with TTLs that count downtime."""
 RELEASES = {
     "0.1.0": FIRST,
     "0.2.0": BEFORE_USERS,
@@ -62,6 +64,7 @@ RELEASES = {
     "0.7.0": RELEASE_0_7,
     "0.8.0": RELEASE_0_8,
     "0.9.0": RELEASE_0_9,
+    "0.10.0": RELEASE_0_10,
 }
 """The commit of each released version. A `+` suffix tells commits of one version apart."""
 
