@@ -2,17 +2,14 @@
 # To build it, run `docker build --file deploy/Dockerfile --tag shardkv .` in the repository root. A
 # node writes only to /var/lib/shardkv, so run it with a read-only root filesystem.
 
-FROM python:3.14-slim-bookworm AS build
-# mypyc needs a C compiler. The LevelDB binding is a wheel on x86-64 and Arm64; elsewhere it needs a C++
+FROM python:3.14-slim-trixie AS build
+# The LevelDB binding is a wheel on x86-64 and Arm64, but only up to Python 3.14. Elsewhere it needs a C++
 # compiler and LevelDB's headers. Package versions are not pinned because Debian removes old ones.
 # hadolint ignore=DL3008
-RUN apt-get update \
-    && apt-get install --yes --no-install-recommends gcc libc6-dev \
-    && { test "$(uname -m)" = x86_64 || test "$(uname -m)" = aarch64 \
-         || apt-get install --yes --no-install-recommends g++ libleveldb-dev; }
+RUN test "$(uname -m)" = x86_64 || test "$(uname -m)" = aarch64 || { apt-get update \
+    && apt-get install --yes --no-install-recommends g++ libleveldb-dev; }
 WORKDIR /src
 COPY pyproject.toml constraints.txt README.md LICENSE ./
-COPY tools tools
 COPY raft raft
 COPY labrpc labrpc
 COPY shardctrler shardctrler
@@ -20,16 +17,14 @@ COPY shardkv shardkv
 COPY simulator simulator
 COPY labs labs
 COPY pytest_shardkv pytest_shardkv
-# HATCH_BUILD_HOOK_ENABLE_CUSTOM enables the compiled build (see `tools/hatch_build.py`). The last command
-# verifies that the compiled modules load. The constraints select the tested version of every package;
-# only variables pass them on to pip's isolated build environment.
+# The constraints select the tested version of every package. Only variables pass them on to pip's isolated
+# build environment.
 RUN python -m venv /opt/shardkv \
     && PIP_CONSTRAINT=/src/constraints.txt PIP_BUILD_CONSTRAINT=/src/constraints.txt \
-       HATCH_BUILD_HOOK_ENABLE_CUSTOM=1 /opt/shardkv/bin/pip install --no-cache-dir '.[fast]' \
-    && /opt/shardkv/bin/pip check \
-    && /opt/shardkv/bin/python -I -c 'import raft.core.raft as module; assert module.__file__.endswith(".so")'
+       /opt/shardkv/bin/pip install --no-cache-dir '.[fast]' \
+    && /opt/shardkv/bin/pip check
 
-FROM python:3.14-slim-bookworm
+FROM python:3.14-slim-trixie
 LABEL org.opencontainers.image.title="shardkv" \
       org.opencontainers.image.description="A sharded, replicated key/value store"
 # hadolint ignore=DL3008

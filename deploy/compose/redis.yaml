@@ -47,7 +47,7 @@ services:
     security_opt: ["no-new-privileges:true"]
 
   app:
-    image: redis:7-alpine
+    image: redis:8-alpine
     entrypoint: [redis-cli]
     profiles: [example]
     network_mode: service:redis-network

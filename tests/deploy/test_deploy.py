@@ -73,16 +73,15 @@ def test_the_image_runs_commands_that_exist() -> None:
     assert "USER 65532:65532" in text and text.count("\nFROM ") + 1 >= 2
 
 
-def test_the_image_has_the_compiled_build_and_no_compiler() -> None:
+def test_the_image_has_the_pinned_packages_and_no_compiler() -> None:
     _, build, final = (DEPLOY / "Dockerfile").read_text().split("\nFROM ")
     copied = {name for line in re.findall(r"(?m)^COPY (.+) \S+$", build) for name in line.split()}
     in_context = set(re.findall(r"(?m)^!(.+)$", (ROOT / ".dockerignore").read_text()))
 
-    assert re.search(r"HATCH_BUILD_HOOK_ENABLE_CUSTOM=1 \S+/pip install", build)
     assert "PIP_CONSTRAINT=/src/constraints.txt PIP_BUILD_CONSTRAINT=/src/constraints.txt" in build
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())
     packages = project["tool"]["hatch"]["build"]["targets"]["wheel"]["packages"]
-    assert {"constraints.txt", "tools", *packages} <= copied == in_context
+    assert {"constraints.txt", *packages} <= copied == in_context
     assert re.findall(r"apt-get install (?:--\S+ )*(.*?) \\", final) == ["libleveldb1d"]
 
 
