@@ -8,7 +8,6 @@ examples:
   python -m bench --rows p32 http32 --operations put --rounds 2
   python -m bench --rows failover
   python -m bench --publish --etcd build/etcd/usr/bin/etcd
-  python -m bench --venv .venv/fast --out build/bench-compiled
 """
 
 import argparse

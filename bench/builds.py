@@ -19,10 +19,9 @@ versions = map(version, ("aetcd", "grpcio", "protobuf"))
 print("aetcd {} on grpcio {} and protobuf {}".format(*versions))
 """
 _DESCRIBE: Final = """
-import json, os, platform, sys, raft.core.raft, shardkv.common.version
+import json, os, platform, sys, shardkv.common.version
 print(json.dumps({
     "version": shardkv.common.version.__version__, "python": platform.python_version(),
-    "compiled": not raft.core.raft.__file__.endswith(".py"),
     "source": os.path.dirname(shardkv.__file__),
     "interpreter": os.path.realpath(sys._base_executable),
 }))
@@ -41,7 +40,7 @@ class Build:
     interpreter: str
     """The Python executable from which the virtualenv was created."""
     about: dict[str, Any]
-    """Version, commit, Python version and whether it is compiled, for the result file."""
+    """The version, the commit and the Python version, for the result file."""
     etcd: str = ETCD_PROGRAM
     """The etcd binary to compare with: a path, or a name on the PATH."""
     checkout: Path | None = None

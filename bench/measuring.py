@@ -14,7 +14,6 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
-import raft.core.raft
 from shardkv.common.version import __version__
 
 RESULTS: Final = Path(__file__).parent / "results"
@@ -151,7 +150,6 @@ def about(options: Mapping[str, Any]) -> dict[str, Any]:
         "cores": os.cpu_count(),
         "processor": _processor(),
         "python": platform.python_version(),
-        "compiled": is_compiled(),
         "system": platform.release(),
         "load_before": round(os.getloadavg()[0], 2),
         "options": {key: _plain(value) for key, value in options.items()},
@@ -169,11 +167,6 @@ def commit_of(directory: Path) -> str:
     written = [f":/!{path}" for path in outputs]
     changed = _said(*git, "status", "--porcelain", "--untracked-files=no", ":/", *written)
     return _said(*git, "rev-parse", "--short", "HEAD") + ("+" if changed else "")
-
-
-def is_compiled() -> bool:
-    """Return whether this process runs the compiled build (`make fast`)."""
-    return not str(raft.core.raft.__file__).endswith(".py")
 
 
 def _said(*command: str) -> str:

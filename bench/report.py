@@ -45,7 +45,7 @@ SETUP: Final = """\
 Each section ends with the version and command that produced it. Rates from different sections are
 not comparable. Brackets give the lowest and highest value, and `bench/results/` has all figures.
 Unless a section says otherwise, three nodes share one disk and {cores} cores ({processor}) with the
-clients, and run the default build on Python {python}.
+clients, and run on Python {python}.
 """
 
 SIZING_INTRODUCTION: Final = """\
@@ -193,8 +193,6 @@ def _setup(found: Found, usual: Found) -> str:
     """Say what was measured and where, omitting what the introduction says about `usual`."""
     about = found["about"]
     facts = [f"shardkv {about['version']} ({about['commit']})"]
-    if about["compiled"]:
-        facts.append("compiled build")
     if about["python"] != usual["python"]:
         facts.append(f"Python {about['python']}")
     if "etcd" in found:

@@ -22,7 +22,7 @@ from bench.elections import (
 )
 from bench.failover import ETCD_TIMEOUT_SECONDS, HANG, KILL, POWER_LOSS
 from bench.measuring import median
-from bench.pages.tables import Found, Section, build, ratio, span, spread, table
+from bench.pages.tables import Found, Section, ratio, span, spread, table
 from bench.stores import ETCD, KEYS, OURS, VALUE_BYTES
 
 TITLES: Final = {"put": "Puts", "get": "Linearizable gets"}
@@ -187,7 +187,8 @@ def readme(loads: Found, outages: Found) -> Section:
     """Yield the generated part of the README's section on speed."""
     runs = _runs(loads)
     yield (
-        f"With many concurrent clients, three nodes reach these rates ({build(loads['about'])}; "
+        "With many concurrent clients, three nodes reach these rates "
+        f"(shardkv {loads['about']['version']}; "
         f"etcd {loads[ETCD]}). Here a higher ratio is better, and each range spans "
         f"{loads['about']['options']['runs']} runs:\n"
     )

@@ -44,8 +44,3 @@ def ratio(
 ) -> list[float]:
     """Divide one figure by the other for each round; the ratio is 0 where the divisor is 0."""
     return [a[name] / b[name] if b[name] else 0.0 for a, b in zip(ours, theirs, strict=True)]
-
-
-def build(about: Found) -> str:
-    """Name the version and the build that a result file describes."""
-    return f"shardkv {about['version']}, {'compiled' if about['compiled'] else 'default'} build"

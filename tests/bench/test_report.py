@@ -33,7 +33,7 @@ def result(ours: list[dict[str, Any]], etcd: list[dict[str, Any]]) -> dict[str, 
         for op in ROWS[row].operations
     ]
     options = {"runs": 1, "rounds": len(ours), "seconds": 2}
-    about = {"cores": 2, "version": "9.9.9", "compiled": False, "options": options}
+    about = {"cores": 2, "version": "9.9.9", "options": options}
     about["load_before"] = 0.0
     return {"about": about, "etcd": "3.5", "etcd_client": "aetcd 1.0", "rows": rows}
 
@@ -49,12 +49,12 @@ def test_published_pages_match_the_result_files() -> None:
 
 def test_a_section_names_a_setup_that_differs_from_the_introduction() -> None:
     results = dict(report.published())
-    assert "compiled build, Python" not in report.page(results)
+    assert "Python 3.99.0" not in report.page(results)
 
-    about = {**results["shared"]["about"], "compiled": True, "python": "3.99.0", "cores": 64}
+    about = {**results["shared"]["about"], "python": "3.99.0", "cores": 64}
     results["shared"] = {**results["shared"], "about": about}
 
-    assert "compiled build, Python 3.99.0, 64 cores" in report.page(results)
+    assert "Python 3.99.0, 64 cores" in report.page(results)
 
 
 def test_the_terminal_shows_the_rows_that_the_page_omits() -> None:
