@@ -98,12 +98,6 @@ class ScenarioConfig:
     """The knobs, or None to let the seed choose."""
     bug: str | None = None
     """The name of a bug from `simulator.bugs` to inject, or None."""
-    as_built: bool = False
-    """Whether to avoid patching the code, whether by `points` or by overriding constants.
-
-    A build with a compiled hot path ignores such patches, so it produces the same trace only with
-    this set.
-    """
 
     def __post_init__(self) -> None:
         named = [kind for kind in NAMED_FAULTS if kind in (*(self.faults or ()), *self.also)]
@@ -146,9 +140,6 @@ class Scenario:
         self.faults = draw_faults(seed) if config.faults is None else config.faults
         self.faults += tuple(kind for kind in config.also if kind not in self.faults)
         self.knobs = config.knobs or Knobs.draw(self._chance.rng("knobs"))
-        if config.as_built:
-            self.faults = tuple(kind for kind in self.faults if kind not in ("points", "jump"))
-            self.knobs = Knobs(raft=self.knobs.raft, compaction=self.knobs.compaction)
         if "newer-snapshot" in self.faults:
             self.knobs = self.knobs.with_small_chunks()
         self.topology = self._choose_topology(config)
@@ -530,6 +521,4 @@ def replay_command(seed: int | str, config: ScenarioConfig, *, faults: bool = Tr
         words.append(f"--also {','.join(config.also)}")
     if config.bug is not None:
         words.append(f"--bug {config.bug}")
-    if config.as_built:
-        words.append("--as-built")
     return " ".join(words)

@@ -1,8 +1,7 @@
-"""Tests for the safeguards of `make dist`. The whole command is a release suite."""
+"""Tests for the safeguards of `make dist`."""
 
 import runpy
 import subprocess
-import sys
 import tarfile
 from pathlib import Path
 
@@ -55,24 +54,13 @@ def test_an_sdist_with_a_foreign_or_large_file_is_rejected(tmp_path: Path) -> No
         check_sdist_contents(sdist, source)
 
 
-def test_an_interpreted_module_fails_the_check_of_the_compiled_wheel(tmp_path: Path) -> None:
-    hook = tmp_path / "hatch_build.py"
-    hook.write_text('COMPILED = ("json/decoder.py",)')
-
-    with pytest.raises(DistError, match=r"decoder\.py is not compiled"):
-        run(sys.executable, "-I", "-c", build_dist.CHECK_COMPILED, hook, cwd=tmp_path)
-
-
 def test_the_callers_environment_cannot_select_other_code_or_another_cluster(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    names = {"PYTHONPATH", "SHARDKV_ENDPOINTS", build_dist.COMPILE_SWITCH}
+    names = {"PYTHONPATH", "SHARDKV_ENDPOINTS"}
     for name in names:
         monkeypatch.setenv(name, "1")
 
-    def inherited(compiled: bool) -> set[str]:
-        lines = run("env", cwd=tmp_path, compiled=compiled).splitlines()
-        return names & {line.partition("=")[0] for line in lines}
+    lines = run("env", cwd=tmp_path).splitlines()
 
-    assert inherited(compiled=False) == set()
-    assert inherited(compiled=True) == {build_dist.COMPILE_SWITCH}
+    assert names.isdisjoint(line.partition("=")[0] for line in lines)

@@ -14,7 +14,6 @@ from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
 from tests.support.makefiles import MAKEFILES
-from tools.hatch_build import CompiledHook
 
 ROOT = Path(__file__).parents[1]
 CONSTRAINTS = (ROOT / "constraints.txt").read_text()
@@ -35,15 +34,15 @@ def run_recipe(recipe: str, directory: Path = ROOT) -> subprocess.CompletedProce
 
 
 def declared_requirements() -> list[str]:
-    """Return the requirements of both packages, of the build hook and of the Makefile."""
-    found = run_recipe("printf '%s\\n' $(EXTRA_REQUIREMENTS)").stdout.splitlines()
-    assert found, "the Makefile lists no EXTRA_REQUIREMENTS"
-    found += CompiledHook.dependencies(None)
+    """Return the requirements of both packages, with their extras and dependency groups."""
+    found = []
     for path in ("pyproject.toml", "client/pyproject.toml"):
         document = tomllib.loads((ROOT / path).read_text())
         found += document["build-system"]["requires"] + document["project"]["dependencies"]
         for extra in document["project"]["optional-dependencies"].values():
             found += extra
+        for group in document.get("dependency-groups", {}).values():
+            found += [item for item in group if isinstance(item, str)]
     return [text for text in found if Requirement(text).name != "shardkv"]
 
 

@@ -56,20 +56,14 @@ ARM = "aarch64-linux-gnu"
     ],
 )
 def test_suitability_comes_before_speed(other: Python, expected: Python) -> None:
-    assert choose([other, expected], needs_headers=False)[0] == expected
-
-
-def test_the_compiled_build_needs_headers() -> None:
-    pythons = [python("a", has_headers=False), python("b")]
-
-    assert choose(pythons, needs_headers=True)[0].path == "b"
+    assert choose([other, expected])[0] == expected
 
 
 def test_the_error_says_what_is_wrong_with_each_interpreter() -> None:
     pythons = [python("/old", 9), python("/bare", missing_modules=["ensurepip"])]
 
     with pytest.raises(Unusable) as raised:
-        choose(pythons, needs_headers=False)
+        choose(pythons)
 
     assert str(raised.value).splitlines()[1:] == [
         "  /old (Python 3.9.0) is older than Python 3.14",
@@ -94,7 +88,7 @@ def test_noise_does_not_change_the_winner(rounds: list[list[float]], expected: i
 def test_the_faster_interpreter_wins_although_it_is_found_later(tmp_path: Path) -> None:
     slow = script(tmp_path / "slow", "while read line; do echo 60; done")
 
-    winner, reason = choose([python(str(slow)), python(sys.executable)], needs_headers=False)
+    winner, reason = choose([python(str(slow)), python(sys.executable)])
 
     assert winner.path == sys.executable
     assert "fastest of 2" in reason
@@ -111,7 +105,7 @@ def test_the_compiler_is_asked_for_the_leveldb_headers(tmp_path: Path) -> None:
     (tmp_path / "leveldb").mkdir()
     (tmp_path / "leveldb/c.h").touch()
 
-    assert newer.problem(needs_headers=False) is None
+    assert newer.problem() is None
 
 
 @pytest.mark.slow
@@ -132,7 +126,7 @@ def test_the_advice_on_macos_is_a_python_that_has_wheels(minor: int) -> None:
     unsuitable = python("python3", minor, platform="darwin", compiler="false")
 
     with pytest.raises(Unusable, match=r"brew install python@3\.14$") as raised:
-        choose([unsuitable], needs_headers=False)
+        choose([unsuitable])
 
     assert "apt-get" not in str(raised.value)
 
@@ -155,7 +149,7 @@ def test_discovery_skips_broken_commands_and_duplicates(tmp_path: Path) -> None:
     (found,) = discover([tmp_path / "a", tmp_path / "absent", tmp_path / "b"])
 
     assert found.version == sys.version_info[:3]
-    assert found.problem(needs_headers=False) is None
+    assert found.problem() is None
     assert not (tmp_path / "ran").exists()
 
 
@@ -193,8 +187,7 @@ def test_make_creates_the_environment_once_with_the_requested_interpreter(tmp_pa
     assert inspect(f"{tmp_path}/bin/python") == inspect(sys.executable)
 
 
-@pytest.mark.parametrize(("target", "flags"), [("all", ""), ("fast", " --headers")])
-def test_make_and_make_fast_use_the_script(tmp_path: Path, target: str, flags: str) -> None:
-    commands = make("--dry-run", f"VENV={tmp_path}", "PYTHON=mine", target)
+def test_make_uses_the_script(tmp_path: Path) -> None:
+    commands = make("--dry-run", f"VENV={tmp_path}", "PYTHON=mine", "all")
 
-    assert f"tools/create_venv.py --python 'mine'{flags} {tmp_path}" in commands
+    assert f"tools/create_venv.py --python 'mine' {tmp_path}" in commands

@@ -9,7 +9,6 @@ from pathlib import Path
 
 import pytest
 
-import raft.core.raft
 from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from simulator.cluster import SimCluster
@@ -17,10 +16,6 @@ from simulator.cluster import SimCluster
 ROOT = Path(__file__).parents[1]
 PAGE = (ROOT / "docs" / "architecture.md").read_text()
 PRODUCT = ("raft", "labrpc", "shardctrler", "shardkv")
-
-needs_sources = pytest.mark.skipif(
-    not raft.core.raft.__file__.endswith(".py"), reason="the profiler cannot see compiled functions"
-)
 
 
 def tour_stops(heading):
@@ -72,7 +67,6 @@ async def close_clients(clerk, admin):
     await admin.close()
 
 
-@needs_sources
 def test_put_calls_the_functions_of_the_tour_in_order():
     async def scenario():
         _, clerk, admin = await start_cluster()
@@ -87,7 +81,6 @@ def test_put_calls_the_functions_of_the_tour_in_order():
     assert missed_stops(stops, run(scenario(), seed=1)) == []
 
 
-@needs_sources
 def test_migration_calls_the_functions_of_the_tour_in_order():
     async def scenario():
         cluster, clerk, admin = await start_cluster()
@@ -104,7 +97,6 @@ def test_migration_calls_the_functions_of_the_tour_in_order():
     assert missed_stops(stops, run(scenario(), seed=1)) == []
 
 
-@needs_sources
 def test_transaction_calls_the_functions_of_the_tour_in_order():
     async def scenario():
         _, clerk, admin = await start_cluster()
@@ -129,7 +121,6 @@ def test_transaction_calls_the_functions_of_the_tour_in_order():
     assert missed_stops(stops, run(scenario(), seed=1)) == []
 
 
-@needs_sources
 def test_query_calls_the_functions_of_the_tour_in_order():
     @dataclass
     class User:

@@ -1,8 +1,8 @@
 """Build the release files from the current commit, and check each in a clean environment.
 
-The files are the sdist, the client wheel, and a compiled manylinux wheel for the Python that runs
-this script. They are built from an export of the commit, so untracked files such as data and keys
-cannot end up in them. They reach the output directory only after every check has passed.
+The files are the sdist, the wheel and the client wheel. They are built from an export of the
+commit, so untracked files such as data and keys cannot end up in them. They reach the output
+directory only after every check has passed.
 
 Run it with `make dist`, which installs the build tools.
 """
@@ -28,30 +28,14 @@ FILE_BYTES_MAX: Final = 2**20
 SDIST_BYTES_MAX: Final = 8 * 2**20
 CLUSTER_SECONDS_MAX: Final = 120
 COMMAND_SECONDS_MAX: Final = 1800
-COMPILE_SWITCH: Final = "HATCH_BUILD_HOOK_ENABLE_CUSTOM"
 
-CHECK_SDIST: Final = """
-import shardkv, raft.core.raft
+CHECK_EMBEDDED: Final = """
+import shardkv
 
-assert raft.core.raft.__file__.endswith(".py"), raft.core.raft.__file__
 with shardkv.open("store") as kv:
     kv.put("greeting", "hello")
 with shardkv.open("store") as kv:
     assert kv.get("greeting") == b"hello"
-"""
-
-CHECK_COMPILED: Final = """
-import ast, importlib.util, pathlib, sys
-
-(modules,) = (
-    ast.literal_eval(node.value)
-    for node in ast.parse(pathlib.Path(sys.argv[1]).read_text()).body
-    if isinstance(node, ast.Assign) and node.targets[0].id == "COMPILED"
-)
-for path in modules:  # Not imported, because the tracing module needs the `otel` extra.
-    file = importlib.util.find_spec(path.removesuffix(".py").replace("/", ".")).origin
-    assert file.startswith(sys.prefix) and file.endswith(".so"), f"{file} is not compiled"
-print(len(modules), "modules are compiled")
 """
 
 CHECK_CLIENT: Final = """
@@ -78,11 +62,11 @@ def main(arguments: Sequence[str] | None = None) -> None:
         with TemporaryDirectory(prefix="shardkv-dist-") as name:
             work = Path(name).resolve()
             source = export_commit(ROOT, work)
-            sdist, client, compiled = build(source, work)
+            sdist, wheel, client = build(source, work)
             check_sdist_contents(sdist, source)
-            check_installations(sdist, client, compiled, source, work)
+            check_installations(wheel, client, work)
             output.mkdir(parents=True, exist_ok=True)
-            for file in (sdist, client, compiled):
+            for file in (sdist, wheel, client):
                 print(f"{shutil.copy(file, output)}  ({file.stat().st_size / 2**20:.1f} MiB)")
     except DistError as error:
         sys.exit(f"{error}\nNothing was written to {output}.")
@@ -100,23 +84,16 @@ def export_commit(repository: Path, work: Path) -> Path:
 
 
 def build(source: Path, work: Path) -> tuple[Path, Path, Path]:
-    """Return the sdist, the client wheel and the compiled wheel.
+    """Return the sdist, the wheel and the client wheel.
 
     `build` makes each wheel from its sdist, which shows that the sdist is complete.
     """
-    print("Building the client wheel.", flush=True)
+    run(sys.executable, "-m", "build", "--outdir", "full", source, cwd=work)
     run(sys.executable, "-m", "build", "--outdir", "client", source / "client", cwd=work)
-    print("Building the sdist and the compiled wheel; this takes a few minutes.", flush=True)
-    run(sys.executable, "-m", "build", "--outdir", "full", source, cwd=work, compiled=True)
-    (client,) = work.glob("client/*.whl")
     (sdist,) = work.glob("full/*.tar.gz")
-    (native,) = work.glob("full/*.whl")
-    # The modules link only to the C library, so auditwheel has nothing to bundle or patch. It
-    # verifies that, and tags the wheel with the oldest glibc that provides their symbols.
-    repair = ("repair", "--patcher", "none", "--wheel-dir", "repaired")
-    run(sys.executable, "-m", "auditwheel", *repair, native, cwd=work)
-    (compiled,) = work.glob("repaired/*manylinux*.whl")
-    return sdist, client, compiled
+    (wheel,) = work.glob("full/*-py3-none-any.whl")
+    (client,) = work.glob("client/*-py3-none-any.whl")
+    return sdist, wheel, client
 
 
 def check_sdist_contents(sdist: Path, source: Path) -> None:
@@ -138,18 +115,13 @@ def check_sdist_contents(sdist: Path, source: Path) -> None:
         )
 
 
-def check_installations(
-    sdist: Path, client: Path, compiled: Path, source: Path, work: Path
-) -> None:
-    """Install each file into its own environment, and write and read a key with it."""
-    run(install(sdist, work / "sdist-env") / "python", "-I", "-c", CHECK_SDIST, cwd=work)
-
-    server_bin = install(compiled, work / "compiled-env")
-    hook = source / "tools" / "hatch_build.py"
-    print(run(server_bin / "python", "-I", "-c", CHECK_COMPILED, hook, cwd=work), end="")
+def check_installations(wheel: Path, client: Path, work: Path) -> None:
+    """Install each wheel into its own environment, and write and read a key with it."""
+    server_bin = install(wheel, work / "server-env")
+    run(server_bin / "python", "-I", "-c", CHECK_EMBEDDED, cwd=work)
 
     client_bin = install(client, work / "client-env")
-    print("Running the client wheel against a cluster of the compiled wheel.", flush=True)
+    print("Running the client wheel against a cluster.", flush=True)
     with cluster(server_bin / "shardkv", work) as endpoint:
         run(
             server_bin / "shardkv", "put", "--endpoints", endpoint, "from-server", "hello", cwd=work
@@ -193,18 +165,18 @@ def environment() -> dict[str, str]:
     return {
         name: value
         for name, value in os.environ.items()
-        if not name.startswith(("PYTHON", "SHARDKV_", "HATCH_BUILD_"))
+        if not name.startswith(("PYTHON", "SHARDKV_"))
     }
 
 
-def run(*command: str | Path, cwd: Path, compiled: bool = False) -> str:
-    """Run a command and return its output. `compiled` enables the mypyc build hook."""
+def run(*command: str | Path, cwd: Path) -> str:
+    """Run a command and return its output."""
     words = [str(word) for word in command]
     try:
         done = subprocess.run(
             words,
             cwd=cwd,
-            env=environment() | ({COMPILE_SWITCH: "1"} if compiled else {}),
+            env=environment(),
             stdin=subprocess.DEVNULL,
             capture_output=True,
             text=True,

@@ -15,7 +15,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final
 
-from tools.build_dist import CHECK_SDIST, ROOT, DistError, export_commit
+from tools.build_dist import CHECK_EMBEDDED, ROOT, DistError, export_commit
 from tools.ordinary_user import OrdinaryUser
 
 PYTEST: Final = "~/venv/bin/python -m pytest -q -m 'not real'"
@@ -62,7 +62,7 @@ def install_wheel(user: OrdinaryUser) -> None:
     user.shell("venv/bin/pip wheel --no-deps ./source", cwd=home)
     user.shell("venv/bin/pip install shardkv-*.whl", cwd=home)
     user.shell("venv/bin/shardkv version", cwd=home, expect="storage: plyvel")
-    user.shell(f"venv/bin/python -I -c {shlex.quote(CHECK_SDIST)}", cwd=home)
+    user.shell(f"venv/bin/python -I -c {shlex.quote(CHECK_EMBEDDED)}", cwd=home)
 
 
 def check_uv(user: OrdinaryUser, source: Path) -> None:

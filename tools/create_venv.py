@@ -144,7 +144,7 @@ class Python(NamedTuple):
             return False
         return done.returncode == 0
 
-    def problem(self, needs_headers: bool) -> "str | None":
+    def problem(self) -> "str | None":
         """Return why shardkv cannot be installed with this interpreter, or None if it can."""
         if self.version < OLDEST_SUPPORTED:
             return "is older than Python 3.14" + self._advice([])
@@ -157,8 +157,6 @@ class Python(NamedTuple):
         missing = [] if self.has_wheels else self.missing_packages()
         if missing:
             return "has no wheel of plyvel and cannot compile it" + self._advice(missing)
-        if needs_headers and not self.has_headers:
-            return "has no C headers" + self._advice(["python3-dev"])
         return None
 
     def _advice(self, debian_packages: "Sequence[str]") -> str:
@@ -178,15 +176,14 @@ def main(arguments: "Sequence[str] | None" = None) -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("directory", help="where to create the environment")
     parser.add_argument("--python", help="use this interpreter instead of searching")
-    parser.add_argument("--headers", action="store_true", help="require Python's C headers")
     options = parser.parse_args(arguments)
     if platform.system().startswith(("Windows", "CYGWIN", "MINGW", "MSYS")):
         sys.exit("On Windows, run make inside WSL, because only the shardkv client works natively.")
     try:
         if options.python:
-            python, reason = requested(options.python, options.headers), "as requested"
+            python, reason = requested(options.python), "as requested"
         else:
-            python, reason = choose(discover(search_path(os.environ)), options.headers)
+            python, reason = choose(discover(search_path(os.environ)))
     except Unusable as error:
         sys.exit(str(error))
     print(f"Creating {options.directory} with {python}, {reason}.", flush=True)
@@ -195,18 +192,18 @@ def main(arguments: "Sequence[str] | None" = None) -> None:
     sys.exit(subprocess.call([python.path, "-m", "venv", options.directory]))
 
 
-def requested(command: str, needs_headers: bool) -> Python:
+def requested(command: str) -> Python:
     """Return the interpreter that the user named. Raises Unusable if it is not suitable."""
     python = inspect(command)
-    problem = python.problem(needs_headers)
+    problem = python.problem()
     if problem:
         raise Unusable(f"{python} {problem}\nOr leave PYTHON unset to let make choose another.")
     return python
 
 
-def choose(pythons: "Sequence[Python]", needs_headers: bool) -> "tuple[Python, str]":
+def choose(pythons: "Sequence[Python]") -> "tuple[Python, str]":
     """Return the fastest suitable interpreter and the reason for the choice."""
-    problems = [(python, python.problem(needs_headers)) for python in pythons]
+    problems = [(python, python.problem()) for python in pythons]
     usable = [python for python, problem in problems if not problem]
     if not usable:
         lines = [

@@ -1,9 +1,4 @@
-"""Await work that needs a companion task, and cancel that task afterward.
-
-This module is never compiled. While a compiled coroutine is suspended inside an `except` or
-`finally` block, all other coroutines see its exception in `sys.exc_info` and chain new exceptions
-to it.
-"""
+"""Await work that needs a companion task, and cancel that task afterward."""
 
 import asyncio
 from collections.abc import Awaitable

@@ -290,7 +290,7 @@ class BufferedWriter:
         """
         written = self._parts.space.written
         if written >= self._priority_check_at:
-            self._priority_check_at = float(written + MIB)
+            self._priority_check_at = written + MIB
             with contextlib.suppress(OSError):  # not a storage failure
                 lower_thread_priority()
 

@@ -34,8 +34,9 @@ def start_supervised_task(factory: Callable[[], Work], on_failure: str) -> "asyn
     would fill the disk days later.
     """
     work = _supervise(factory, on_failure)
-    with contextlib.suppress(AttributeError):  # a compiled coroutine cannot be renamed
-        setattr(work, "__qualname__", factory.__qualname__)  # noqa: B010  (no coroutine's type has it)
+    # Name the coroutine after its job. A `partial` has no name.
+    name = getattr(factory, "__qualname__", _supervise.__qualname__)
+    work.__qualname__ = name  # type: ignore[attr-defined]  # `Coroutine` does not declare it
     return start_background_task(work, on_failure)
 
 
@@ -74,24 +75,18 @@ async def wait_for_event(event: asyncio.Event, seconds: float | None) -> bool:
 
 async def _supervise(factory: Callable[[], Work], on_failure: str) -> None:
     pause = BACKOFF_SECONDS
-    while (error := await _run_catching(factory())) is not None:
-        message = f"{on_failure}; retrying in {pause:g} s"
-        # Omit the task. asyncio would try to enter its context, which is already active.
-        asyncio.get_running_loop().call_exception_handler({"message": message, "exception": error})
+    while True:
+        work = factory()
+        try:
+            await work
+            return
+        except Exception as error:
+            message = f"{on_failure}; retrying in {pause:g} s"
+            # Omit the task. asyncio would try to enter its context, which is already active.
+            context = {"message": message, "exception": error}
+            asyncio.get_running_loop().call_exception_handler(context)
         await asyncio.sleep(pause)
         pause = min(2 * pause, BACKOFF_SECONDS_MAX)
-
-
-async def _run_catching(work: Work) -> Exception | None:
-    """Run `work` and return its exception, or None.
-
-    This lets the caller avoid awaiting inside `except`, which `tests/test_compiled.py` forbids.
-    """
-    try:
-        await work
-    except Exception as error:
-        return error
-    return None
 
 
 def _report_failure(on_failure: str, task: "asyncio.Task[None]") -> None:

@@ -47,7 +47,6 @@ from raft.host.sender import Sender
 from raft.host.silent_leaders import report_unreachable_leaders
 from raft.host.snapshot_stream import SnapshotChunk
 from raft.host.tracing import EntryTracer
-from raft.mypyc_attributes import mypyc_attr
 from raft.ports import Disk, StateMachine
 from raft.types import (
     NO_REPLICA,
@@ -125,7 +124,6 @@ class CompactionConfig:
     """
 
 
-@mypyc_attr(allow_interpreted_subclasses=True)
 class Host:
     """The replicas on one node and the resources that they share.
 

@@ -10,7 +10,6 @@ from hashlib import blake2b
 from struct import Struct
 from typing import Final, NamedTuple
 
-from raft.mypyc_attributes import mypyc_attr
 from shardctrler.types import ConfigNumber, ShardId
 from shardkv.common.limits import (
     BATCH_BYTES_MAX,
@@ -287,15 +286,12 @@ class BatchWrite(NamedTuple):
         return self.ttl_ms == (KEEP_TTL_MS if self.op is Op.APPEND else None)
 
 
-@mypyc_attr(native_class=False)
 class Removal(BatchWrite):
     """A delete that reports whether its key existed.
 
     Only a transaction without a ticket or an idempotency key may contain one. Its result has two
     details. The first is the version of its tombstone, or 0 if the key is not tracked
     (`statemachine/key_history.py`). The second is 1 if the key existed, and otherwise 0.
-
-    In the compiled build, `isinstance(removal, BatchWrite)` is false, so test for `Addition`.
     """
 
     __slots__ = ()
@@ -1006,7 +1002,7 @@ def check_transaction(
             last_checks, checks_length = checks, _check_checks(checks)
         length += checks_length
         for write in writes:
-            if not isinstance(write, Addition):
+            if isinstance(write, BatchWrite):
                 _, key, value, if_version, ttl_ms = write
                 if len(value) > VALUE_BYTES_MAX:
                     raise ValueTooLong(len(value))

@@ -320,7 +320,7 @@ def _check_request(command: Commit) -> None:
     if count == 0 or (count > 1 and not command.is_batch):
         raise BadCommand("an idempotent request must be one put, append or delete, or a batch")
     others = [write for part in command.parts for write in part.writes][count:]
-    if not all(not isinstance(write, Addition) and write.key.startswith(GUARD) for write in others):
+    if not all(isinstance(write, BatchWrite) and write.key.startswith(GUARD) for write in others):
         raise BadCommand("only writes of guards may follow an idempotent request")
     if any(check.kind is CheckKind.RANGE for part in command.parts for check in part.checks):
         raise BadCommand("a transaction with an idempotency key must not check a range")

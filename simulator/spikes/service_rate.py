@@ -4,8 +4,6 @@ The costs attach to steps that any admission policy must take, and know nothing 
 `SLOW_NODE` serves a few hundred operations per second, so overloading it is cheap. A small write
 costs its leader 2.6 ms, a rejection after decoding a sixth of that, and one before decoding about
 1%. Clients, timers, snapshots and the controller's commands cost nothing beyond their messages.
-
-The costs are installed by patching, so they need a build that is not compiled.
 """
 
 import asyncio

@@ -93,8 +93,6 @@ def _namespace(module: str) -> dict[str, Any]:
 
 def _instance_attributes(kind: type) -> list[str]:
     """Return the attributes that the methods of a class assign to `self`."""
-    if not inspect.getfile(sys.modules[kind.__module__]).endswith(".py"):
-        return []  # A compiled class has a descriptor for each of them.
     return [
         node.attr
         for definition in _tree(kind.__module__).body

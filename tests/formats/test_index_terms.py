@@ -1,7 +1,6 @@
 """Every replica must extract the same terms from a value, and must store the same rows for it.
 
-`index-terms-1.txt` and `index-fields-2.txt` are never modified. `.ci/newest` also runs these tests
-on the compiled build, and `.ci/oldest` and `.ci/pythons` on the other versions of Python.
+`index-terms-1.txt` and `index-fields-2.txt` are never modified.
 """
 
 import calendar

@@ -14,7 +14,7 @@ from tests.formats.interface import ROOT, facts
 from tests.support.platforms import IS_LINUX
 
 RECORDED = Path(__file__).with_name("interface.txt").read_text().splitlines()
-REMOVED: frozenset[str] = frozenset()
+REMOVED = frozenset({"--as-built"})
 """The names that were removed on purpose."""
 
 

@@ -49,8 +49,7 @@ def test_a_call_with_its_own_body_has_the_parameters_and_docstring_of_its_twin(p
 
 def test_help_and_dir_show_the_blocking_api() -> None:
     shown = inspect.signature(Store.list).return_annotation
-    # A compiled function has no annotations.
-    assert shown in (Iterator[ListEntry], inspect.Signature.empty)
+    assert shown == Iterator[ListEntry]
     assert {"connect", "open", "Put"} <= set(dir(shardkv)) == set(shardkv.__all__)
 
 

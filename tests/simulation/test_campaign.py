@@ -152,7 +152,7 @@ def test_replay_of_nondeterministic_seed_runs_it_twice(
         ["--seed", "it's; $HOME"],
         ["--seed", "7", "--seconds", "12.3456789"],
         ["--seed", "7", "--minutes", "0.03"],
-        ["--seed", "7", "--nodes", "4", "--groups", "2", "--clients", "3", "--as-built"],
+        ["--seed", "7", "--nodes", "4", "--groups", "2", "--clients", "3"],
         ["--seed", "7", "--topology", "T2", "--faults", "none", "--also", "death"],
     ],
 )

@@ -13,7 +13,7 @@ import asyncio
 from collections.abc import Collection, Sequence
 from contextlib import suppress
 from enum import Enum, auto
-from typing import Any, Final
+from typing import Final
 
 from labrpc.backoff import exponential_delay
 from labrpc.errors import RpcError, Unknown
@@ -109,14 +109,15 @@ async def _read_locked(
 
 
 async def snapshot_range(
-    store: TransactionStore, prefix: Any, start: Any, end: Any, timeout: Any
+    store: TransactionStore,
+    prefix: bytes | str,
+    start: bytes | str | None,
+    end: bytes | str | None,
+    timeout: float | None,
 ) -> dict[bytes, Row]:
     """Implement `AsyncStore.snapshot` for a range.
 
     One response of one group is a snapshot already. Any other range is listed by a transaction.
-
-    The arguments are not validated yet, and narrower types would make the compiled build raise
-    `TypeError` instead of `InvalidArgument`.
     """
     client, read = store._internals, to_range(prefix, start, end)
     policy, listed = client.retry_policy(timeout), None

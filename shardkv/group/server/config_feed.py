@@ -15,7 +15,6 @@ from typing import Final, Protocol
 from labrpc.backoff import Backoff
 from labrpc.transport import Address
 from raft.host.background import cancel_and_wait, start_background_task, start_supervised_task
-from raft.mypyc_attributes import mypyc_attr
 from raft.types import GroupId, NodeId
 from shardctrler.errors import ShardCtrlerError
 from shardctrler.types import ConfigNumber, ShardConfig, View
@@ -51,7 +50,6 @@ class Controller(Protocol):
         ...
 
 
-@mypyc_attr(allow_interpreted_subclasses=True)
 class ConfigFeed:
     """This node's view of the configurations, kept up to date from `start` until `close`."""
 

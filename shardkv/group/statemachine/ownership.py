@@ -49,7 +49,6 @@ from typing import Final, NamedTuple
 from raft.disk.stored_rows import stored_rows
 from raft.errors import StopReplica
 from raft.host.sessions import SessionTable
-from raft.mypyc_attributes import mypyc_attr
 from raft.ports import Reader, Rows, Write
 from raft.types import GroupId, GroupUuid, Index
 from shardctrler.codec import BadConfig, decode_config
@@ -109,7 +108,6 @@ class OwnershipStatus(NamedTuple):
     records: tuple[ShardRecord, ...]  # one per shard
 
 
-@mypyc_attr(allow_interpreted_subclasses=True)
 class OwnedShards:
     """The shards of one group, as assigned and removed by its Raft log.
 

@@ -17,7 +17,6 @@ from typing import Final
 from raft.disk.overlay import Overlay
 from raft.disk.range_heads import Range
 from raft.host.sessions import RecordedResult, SequenceCheck
-from raft.mypyc_attributes import mypyc_attr
 from raft.ports import Reader, Rows
 from raft.types import Index
 from shardctrler.types import ShardId
@@ -121,7 +120,6 @@ type ShardCommand = (
 """The commands that are addressed to one shard, apart from `Mutation`."""
 
 
-@mypyc_attr(allow_interpreted_subclasses=True)
 class StoreMachine(OwnedShards):
     """The state machine of one group: its shards, and the client reads and writes on them.
 

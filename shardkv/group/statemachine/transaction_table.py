@@ -376,7 +376,7 @@ def encode_part(part: PreparedPart) -> bytes:
 
 def decode_part(key: bytes, row: bytes) -> PreparedPart:
     version, id_, home_floor, checked, writes, *more = unpack_fields(key, row, _PART_FIELDS)
-    prepared = [PreparedWrite(Op(fields[0]), *fields[1:]) for fields in writes]
+    prepared = [PreparedWrite(Op(op), *rest) for op, *rest in writes]
     is_piece, bounds, *shards = more or (version == _PIECE_FORMAT, ())
     ranges = tuple([(lo, KEYS_END if hi is None else hi) for lo, hi in bounds])
     return PreparedPart(

@@ -44,7 +44,6 @@ from collections.abc import Callable, Iterator, Sequence
 from struct import Struct
 from typing import Final, NamedTuple
 
-from raft.mypyc_attributes import mypyc_attr
 from raft.ports import Reader, Rows
 from shardkv.common.limits import GARBAGE_BYTES_MAX, INTEGER_MAX
 from shardkv.group.statemachine.old_rules import LEASE_LEVEL
@@ -83,7 +82,6 @@ def is_claim(key: bytes, level: int) -> bool:
     return CLAIM in key and level >= LEASE_LEVEL and lock_name(key) is not None
 
 
-@mypyc_attr(allow_interpreted_subclasses=True)
 class TtlTable:
     """The TTL entries and the clock of one shard copy.
 

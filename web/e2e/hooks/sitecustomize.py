@@ -1,8 +1,7 @@
 """Lets a browser test hold shard transfers in a phase until the page has shown it.
 
 `cluster.ts` puts this directory on the nodes' `PYTHONPATH`, so Python imports this module at
-startup. A transfer pulls nothing while `TEST_HOLDS` contains a file named after its phase. The
-compiled build ignores this patch, so the test needs an ordinary installation.
+startup. A transfer pulls nothing while `TEST_HOLDS` contains a file named after its phase.
 """
 
 import asyncio

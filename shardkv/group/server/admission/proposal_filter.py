@@ -230,7 +230,7 @@ def _written_indexes(command: ClientRequest) -> Iterator[tuple[ShardId, Index]]:
     for shard, _, writes in parts_of(command):
         for write in writes:
             prefix = prefix_of(write.key) if write.key.startswith(CATALOG) else None
-            if prefix is not None and not isinstance(write, Addition) and write.op is Op.PUT:
+            if prefix is not None and isinstance(write, BatchWrite) and write.op is Op.PUT:
                 yield from [(shard, index) for index in decode_catalog(prefix, write.value)]
 
 
@@ -250,7 +250,7 @@ def is_allowed_when_disk_full(command: ClientRequest) -> bool:
     A change of a catalog counts as a delete, so that an index can be dropped.
     """
     return unlocks_keys(command) or all(
-        not isinstance(write, Addition) and (write.op is Op.DELETE or write.key.startswith(CATALOG))
+        isinstance(write, BatchWrite) and (write.op is Op.DELETE or write.key.startswith(CATALOG))
         for _, _, writes in parts_of(command)
         for write in writes
     )

@@ -11,7 +11,6 @@ session and keys.
 import re
 from dataclasses import replace
 from itertools import count, product
-from pathlib import Path
 from typing import NamedTuple, get_args
 
 import pytest
@@ -20,6 +19,7 @@ from shardctrler.types import ShardId
 from shardkv.common import limits
 from shardkv.common.types import LOCKED, Code
 from shardkv.group.statemachine import chunks, ownership
+from shardkv.group.statemachine import rows as row_layout
 from shardkv.group.statemachine.idempotency import RETENTION_MS
 from shardkv.protocol import commands as c
 from shardkv.protocol.command_codec import NEWEST_FORMAT, decode, encode
@@ -743,9 +743,7 @@ def test_cases_have_their_stated_results_and_change_every_kind_of_row():
         written |= {key[:1] for key in after if before.get(key) != after[key]}
         deleted |= {key[:1] for key in before if key not in after}
 
-    # A compiled module has no docstring.
-    source = (Path(__file__).parents[4] / "shardkv/group/statemachine/rows.py").read_text()
-    layout = source.partition("`s` u16 shard")[2].partition("`m` u16 shard")[0]
+    layout = row_layout.__doc__.partition("`s` u16 shard")[2].partition("`m` u16 shard")[0]
     kinds = {kind.encode() for kind in re.findall(r"`([a-rt-z])`", layout)}
     assert written == kinds, "the table in rows.py lists the kinds"
     assert kinds - deleted == {b"e", b"f", b"g", b"h", b"k", b"v"}, (
