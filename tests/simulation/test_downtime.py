@@ -1,11 +1,13 @@
 """Tests that TTLs count downtime and that versions rise, in a simulated cluster."""
 
 import asyncio
+from itertools import product
 
 import pytest
 
 from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
+from shardkv import VersionMismatch
 from shardkv.group.server.key_expiry import KeyExpirer
 from shardkv.group.server.version_raiser import VersionRaiser
 from shardkv.group.server.wall_clocks import START_SECONDS, Bounds, WallClocks, agreed_bounds
@@ -15,6 +17,7 @@ from simulator.scenario import RunFailed, ScenarioConfig, play
 from tests.support.seeds import some
 
 DOWNTIME = ScenarioConfig(seconds=1.0, faults=("downtime",))
+HOUR = 3600.0
 YEAR = 365 * 86_400.0
 
 
@@ -77,12 +80,96 @@ def in_cluster(scenario, **layout):
     run(main())
 
 
-async def restart(nodes, seconds):
+def crash(nodes):
     for node in nodes:
         node.crash()
+
+
+async def restart(nodes, seconds):
+    crash(nodes)
     await asyncio.sleep(seconds)
     for node in nodes:
         await node.start()
+
+
+async def stop(cluster, seconds):
+    """Flush first, so that the nodes load their state and do not rebuild it from the log."""
+    for node in cluster.nodes.values():
+        if node.alive:
+            await node.flush()
+    await restart(cluster.nodes.values(), seconds)
+
+
+async def suspend(cluster, seconds):
+    """Only the wall clocks count the time for which a machine was suspended."""
+    for node in cluster.nodes.values():
+        node.wall_error += seconds
+    await asyncio.sleep(1)
+
+
+@pytest.mark.parametrize(("first", "second"), list(product([stop, suspend], repeat=2)))
+def test_every_outage_counts_for_a_ttl_but_not_for_a_lock_or_a_lease(first, second):
+    """A key of each kind is added before each outage, so the keys have seen one, two or three."""
+    ttl = 2000  # The lease's first periodic renewal would come after the test.
+    outages = [(first, 100), (second, 40), (first, 60)]
+
+    async def scenario(cluster, clerk):
+        expected = {}
+        async with clerk.lease(ttl) as lease:
+            for turn, (outage, seconds) in enumerate(outages, 1):
+                keys = [f"{{shard}}/{kind}/{turn}" for kind in ("plain", "lock", "leased")]
+                await clerk.put_many(dict.fromkeys(keys[:2], ""), ttl=ttl)
+                await lease.put(keys[2], "")
+                expected |= dict.fromkeys(keys, ttl)
+
+                await outage(cluster, seconds)
+
+                for key in expected:
+                    if "plain" in key:
+                        expected[key] -= seconds
+                found = {key: await clerk.remaining(key, timeout=30) for key in expected}
+                assert found == pytest.approx(expected, abs=15), f"after outage {turn}"
+
+            # A deadline that is too late shows only here, since no more than the TTL ever remains.
+            await asyncio.sleep(3)
+            passed = {key: found[key] - await clerk.remaining(key) for key in found}
+            assert passed == pytest.approx(dict.fromkeys(found, 3), abs=1)
+
+    in_cluster(scenario)
+
+
+CLOCK_ERRORS = {"unset": -EPOCH, "slow": -HOUR, "fast": YEAR}
+
+
+@pytest.mark.parametrize("wrong", [0, 1])
+@pytest.mark.parametrize("error", CLOCK_ERRORS.values(), ids=CLOCK_ERRORS)
+def test_a_wrong_clock_beside_one_other_repeats_no_version_and_expires_no_key(error, wrong):
+    async def scenario(cluster, clerk):
+        await clerk.put("code", "", ttl=HOUR)
+        await stop(cluster, 1)
+        await clerk.put("page", "copied", timeout=30)
+        crash(cluster.nodes.values())
+        roll_back = cluster.snapshot()
+        await stop(cluster, 1)
+        lost_version = await clerk.put("page", "lost", timeout=30)
+        crash(cluster.nodes.values())
+        roll_back()
+        *survivors, _ = cluster.nodes.values()
+        survivors[wrong].wall_error = error
+        await restart(survivors, 10)
+
+        later, controller = cluster.client()
+        version = await later.put("page", "new", timeout=30)
+
+        assert version > lost_version, "a version from before the rollback may be issued again"
+        assert version <= survivors[1 - wrong].wall() * 1e6, "the version is in the future"
+        with pytest.raises(VersionMismatch):
+            await later.put("page", "stale", if_version=lost_version)
+        assert await later.remaining("code") == pytest.approx(HOUR, abs=30)
+        await later.close()
+        await controller.close()
+
+    in_cluster(scenario)
 
 
 def test_a_cluster_counts_from_one_until_it_restarts():
