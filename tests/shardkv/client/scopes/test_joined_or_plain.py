@@ -1,7 +1,8 @@
-"""A generated sequence of calls does the same inside one transaction as it does plainly."""
+"""A sequence of calls does the same inside one transaction as it does plainly."""
 
 from collections import defaultdict
 from copy import deepcopy
+from itertools import product
 
 import pytest
 from hypothesis import HealthCheck, example, given, settings
@@ -9,6 +10,7 @@ from hypothesis import strategies as st
 
 import shardkv
 from shardkv import KEEP, Add, Append, AtLeast, Delete, Put, Range, ShardKVError, Value, Version
+from shardkv.common.limits import INTEGER_MAX
 from shardkv.protocol.files import HEAD
 from tests.support.both_clients import (
     EMBEDDED,
@@ -271,6 +273,66 @@ def compare(kind, sequence):
     for expected, found in zip(plain[0], joined[0], strict=False):
         assert found == expected
     assert joined == plain
+
+
+def combinations(**choices):
+    """Return a dictionary of options for each combination of their values."""
+    return [dict(zip(choices, each, strict=True)) for each in product(*choices.values())]
+
+
+def test_every_combination_of_bounds_lists_the_same_keys():
+    """The bounds are a stored key, a key that the transaction adds, and one that it deletes."""
+    writes = [("put", "k/c", "new", None, None), ("delete", "k/file", None)]
+    bounds = [None, "k/b", "k/c", "k/file"]
+    table = combinations(
+        start=bounds,
+        end=bounds,
+        after=[*bounds, "before the prefix", "past the prefix"],
+        reverse=[False, True],
+        limit=[None, 1, 2],
+    )
+
+    compare("blocking", writes + [("list", False, options) for options in table])
+
+
+@pytest.mark.parametrize("kind", EMBEDDED)
+def test_every_combination_of_bounds_scans_the_same_records(kind):
+    writes = [("view", "put", name, {"color": "blue", "size": 1}) for name in "bcd"]
+    bounds = [None, "b", "d"]
+    table = combinations(start=bounds, end=bounds, after=[None, "a", "c"], reverse=[False, True])
+
+    compare(kind, writes + [("scan", options) for options in table])
+
+
+def test_numbers_are_compared_and_added_alike_at_every_boundary():
+    boundaries = [-INTEGER_MAX, -1, 0, 1, INTEGER_MAX]
+    sequence = []
+    for stored, number in product(boundaries, repeat=2):
+        sequence += [
+            ("put", "k/a", str(stored), None, None),
+            ("txn", [("AtLeast", "k/a", number)], []),
+            ("add", "k/a", number, None),
+        ]
+
+    compare("blocking", sequence)
+
+
+@pytest.mark.parametrize("fails", [False, True])
+def test_every_read_sees_the_innermost_write_of_a_key(fails):
+    def writes(value):
+        return [("put", "k/a", value, None, None), ("delete", "k/a", None)]
+
+    reads = [
+        ("get_row", "k/a"),
+        ("list", True, {}),
+        ("snapshot", None),
+        ("store", "count", "k/"),
+    ]
+    sequence = []
+    for outer, inner in product(writes("outer"), writes("inner")):
+        sequence += [outer, ("transact", [inner, *reads], fails), *reads]
+
+    compare("blocking", sequence)
 
 
 def examples(number):
