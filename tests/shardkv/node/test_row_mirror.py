@@ -2,6 +2,7 @@
 
 import asyncio
 from collections import Counter
+from itertools import product
 from random import Random
 
 import pytest
@@ -13,7 +14,7 @@ from shardkv.common.limits import TRANSACTION_OPERATIONS_MAX
 from shardkv.common.types import LOCKED
 from shardkv.embedded.shared import row_loader
 from shardkv.embedded.shared.row_mirror import RowMirror
-from shardkv.embedded.shared.row_table import TableReader, TableWriter
+from shardkv.embedded.shared.row_table import RECORD_BYTES_MAX, TableReader, TableWriter
 from shardkv.embedded.single_node import GROUP, open_node
 from shardkv.group.server.group import GroupServer
 from shardkv.group.statemachine.rows import generation_prefix
@@ -39,7 +40,7 @@ class Checked:
         self.reader.use(memory)
         self.server = server
         self.seen: Counter[str] = Counter()
-        self.wrong: list[object] = []
+        self.wrong: list[str] = []
         self.loads = False
         """Whether the loader makes a whole pass after each batch."""
         server.rsm.row_observer = self.mirror = RowMirror(server, table)
@@ -63,7 +64,7 @@ class Checked:
             self.seen["locked"] += actual is LOCKED
             self.seen["hit"] += cached is not None
             if cached not in (None, actual):
-                self.wrong.append((index, key, cached, actual))
+                self.wrong.append(f"at {index}, {key} is {actual!r:.60}, not {cached!r:.60}")
 
 
 async def write(kv: AsyncStore, kind: str, rng: Random) -> None:
@@ -116,6 +117,35 @@ def test_the_table_has_only_rows_that_a_get_would_return(seed: int) -> None:
                 assert not table.wrong, kind
             assert table.seen["locked"]
             assert table.seen["hit"]
+
+    run_steadily(main())
+
+
+SIZED_WRITES = {
+    "put": lambda kv, key, value: kv.put(key, value),
+    "put with a TTL": lambda kv, key, value: kv.put(key, value, ttl=1000),
+    "append": lambda kv, key, value: kv.append(key, value),
+    "put_many": lambda kv, key, value: kv.put_many({key: value, KEYS[-1]: value[:1]}),
+    "transaction": lambda kv, key, value: kv.txn([], [Put(each, value) for each in KEYS[:4]]),
+}
+
+
+@pytest.mark.parametrize("kind", SIZED_WRITES)
+def test_the_table_follows_a_value_across_the_size_limit_of_a_record(kind: str) -> None:
+    async def main() -> None:
+        async with open_node(None, shards=2, timeout=60) as node:
+            server = node.assembly.groups[GROUP].server
+            kv, table = node.store, Checked(server, 16 * RECORD_BYTES_MAX)
+            fits, too_large = RECORD_BYTES_MAX - 100, RECORD_BYTES_MAX
+            for before, after in product([0, fits, too_large], repeat=2):
+                await kv.put(KEYS[0], b"b" * before)
+                await read_in_frames(kv)
+                assert (table.reader.get(KEYS[0]) is None) == (before == too_large)
+
+                await SIZED_WRITES[kind](kv, KEYS[0], b"a" * after)
+                await read_in_frames(kv)
+
+                assert not table.wrong, f"from {before} to {after} bytes"
 
     run_steadily(main())
 
