@@ -2,6 +2,7 @@
 
 import asyncio
 import csv
+import io
 import itertools
 import json
 import threading
@@ -140,17 +141,69 @@ BAD_CELLS = [
 ]
 
 
+def import_row(define, load, fields, cells):
+    """Return the values that a row of cells gives fields, each a type and perhaps a default."""
+    names = [f"f{at}" for at in range(len(fields))]
+    model = define(*[(name, *each) for name, each in zip(names, fields, strict=True)])
+    text = io.StringIO()
+    csv.writer(text).writerows([["id", *names], ["a", *cells]])
+    record = load(model, text.getvalue())["a"]
+    return [getattr(record, name) for name in names]
+
+
 def test_a_cell_is_converted_by_the_type_of_its_field(define, load):
-    model = define(*[(f"f{at}", hint) for at, (hint, _, _) in enumerate(CELLS)])
-    lines = []
-    writer = csv.writer(type("Lines", (), {"write": lines.append}))
-    writer.writerow(["id", *[f"f{at}" for at in range(len(CELLS))]])
-    writer.writerow(["a", *[cell for _, cell, _ in CELLS]])
+    hints, cells, expected = zip(*CELLS, strict=True)
 
-    record = load(model, "".join(lines))["a"]
+    found = import_row(define, load, [(hint,) for hint in hints], cells)
 
-    found = [getattr(record, f"f{at}") for at in range(len(CELLS))]
-    assert [(type(each), each) for each in found] == [(type(each), each) for *_, each in CELLS]
+    assert [(type(each), each) for each in found] == [(type(each), each) for each in expected]
+
+
+BLANKS = [" ", "   ", "\t", "\n", "\N{NO-BREAK SPACE}"]
+TEXT_TYPES = [str, int | str, Any]
+OTHER_TYPES = [
+    (int, "7", 7),
+    (float, "0.5", 0.5),
+    (Decimal, "1.50", Decimal("1.50")),
+    (bool, "true", True),
+    (date, "2030-05-31", date(2030, 5, 31)),
+    (datetime, "2030-05-31 14:30", datetime(2030, 5, 31, 14, 30)),
+    (time, "14:30", time(14, 30)),
+    (Level, "2", Level.HIGH),
+    (tuple[int, ...], "[1]", (1,)),
+]
+
+
+def test_white_space_is_the_value_of_a_field_that_can_hold_text(define, load):
+    fields = []
+    for hint in TEXT_TYPES:
+        fields += [(hint,), (hint, "default"), (hint | None,), (hint | None, "default")]
+
+    for cell in [*BLANKS, " padded\t"]:
+        cells = [cell] * len(fields)
+        assert import_row(define, load, fields, cells) == cells
+
+
+def test_any_other_field_ignores_white_space(define, load):
+    table = []
+    for blank, (hint, cell, value) in itertools.product(BLANKS, OTHER_TYPES):
+        table += [
+            ((hint,), blank + cell + blank, value),
+            ((hint, value), blank, value),
+            ((hint | None, value), blank, None),
+        ]
+    fields, cells, expected = zip(*table, strict=True)
+
+    assert import_row(define, load, fields, cells) == list(expected)
+
+
+def test_white_space_is_refused_where_it_is_neither_a_value_nor_a_default(define, load):
+    required = [(hint,) for hint, _, _ in OTHER_TYPES]
+    choices = [(Color, Color.RED), (Literal["a", "b"], "a")]
+
+    for each in required + choices:
+        with pytest.raises(MalformedFile, match=r"line 2: .*['.]f0\b"):
+            import_row(define, load, [each], [" "])
 
 
 @pytest.mark.slow
