@@ -35,18 +35,20 @@ def stored(kv):
     return [(row.key.decode(), row.value.decode()) for row in kv.list(values=True)]
 
 
-def load(kv, directory, rows, **fields):
+def load(kv, directory, rows, prefix="", **fields):
+    """Import rows. The file's keys lack `prefix`, which the import adds again."""
+    rows = [(key.removeprefix(prefix), value) for key, value in rows]
     lines = [json.dumps({"key": key, "value": value, **fields}) for key, value in rows]
     (directory / "rows.jsonl").write_text("\n".join(lines))
-    return kv.import_file(directory / "rows.jsonl", keep_last=True)
+    return kv.import_file(directory / "rows.jsonl", prefix, keep_last=True)
 
 
-@pytest.mark.parametrize("order", [1, -1])
+@pytest.mark.parametrize(("order", "prefix"), [(1, ""), (-1, "r/")])
 @pytest.mark.parametrize("xs", [SHIFT, SWAPS, CYCLE], ids=["shift", "swaps", "cycle"])
-def test_an_import_moves_unique_values_between_records(kv, tmp_path, xs, order):
+def test_an_import_moves_unique_values_between_records(kv, tmp_path, xs, order, prefix):
     kv.put_many(dict(records(range(COUNT))))
 
-    result = load(kv, tmp_path, records(xs)[::order], ttl=600)
+    result = load(kv, tmp_path, records(xs)[::order], prefix, ttl=600)
 
     assert stored(kv) == records(xs)
     assert result.rows == COUNT and all(kv.remaining(key) for key, _ in records(xs))
@@ -107,10 +109,11 @@ def test_a_failed_import_names_the_record_that_it_has_deleted(kv, tmp_path):
 
 
 @pytest.mark.filterwarnings("ignore:.*duplicates of an earlier key")
-def test_a_later_row_replaces_one_that_was_deferred(kv, tmp_path):
+@pytest.mark.parametrize("prefix", ["", "r/"])
+def test_a_later_row_replaces_one_that_was_deferred(kv, tmp_path, prefix):
     kv.put_many(dict(records(range(COUNT))))
 
-    load(kv, tmp_path, [*records(SWAPS), *records(range(100, 100 + COUNT))])
+    load(kv, tmp_path, [*records(SWAPS), *records(range(100, 100 + COUNT))], prefix)
 
     assert stored(kv) == records(range(100, 100 + COUNT))
 

@@ -75,6 +75,22 @@ def locked_shards(replica):
     return [shard for shard in OWN if apply(replica, put(shard, b"k%d" % shard)) == LOCKED]
 
 
+@pytest.mark.parametrize("suffix", [b"\0", b"a", b"\xff"])
+@pytest.mark.parametrize("deleted", [0, 1, 2, 20, 39])
+def test_a_check_finds_keys_that_extend_each_other_after_deletes_in_its_batch(suffix, deleted):
+    """The directory still has the deleted keys, so the check must read it in several steps."""
+    replica = new_replica()
+    keys = [b"k" + suffix * length for length in range(40)]
+    replica.apply([encode(put(S0, key)) for key in keys])
+    versions = {key: version for version, key in enumerate(keys, 1)}
+    deletes = [Mutation(Op.DELETE, *numbered(S0), key) for key in keys[:deleted]]
+    check = commit(wide({key: versions[key] for key in keys[deleted:]}))
+
+    answers = replica.apply([encode(command) for command in [*deletes, check]])
+
+    assert answers[-1].code is Code.OK
+
+
 @pytest.mark.parametrize("seed", range(4))
 def test_a_replica_with_a_directory_and_one_without_agree_with_a_model(seed, monkeypatch):
     monkeypatch.setattr(range_checks, "BYTES_MAX", 900)
