@@ -9,6 +9,8 @@ Ledger = dict[str, Figures]
 LEDGER = Path(__file__).with_name("ledger.json")
 REWRITE = "python -m tests.costs"
 TOLERANCE_PERCENT = 5
+LIMITED = ("requests", "frames", "syncs")
+"""The figures that must not increase. The others are recorded only for information."""
 
 
 def read(path: Path) -> Ledger:
@@ -30,7 +32,27 @@ def changes(before: Ledger, after: Ledger) -> list[str]:
             old, new = old_row.get(figure), new_row.get(figure)
             if old is None or new is None:
                 found.append(f"{name}: {figure} is {'new' if old is None else 'gone'}")
-            elif new != old and 100 * abs(new - old) >= TOLERANCE_PERCENT * old:
-                percent = f" ({new / old - 1:+.0%})" if old else ""
-                found.append(f"{name}: {figure} went from {old:,} to {new:,}{percent}")
+            elif new != old and _is_significant(old, new):
+                found.append(_describe(name, figure, old, new))
     return found
+
+
+def increases(before: Ledger, after: Ledger) -> list[str]:
+    """Describe each count of messages or syncs that grew by the tolerance or more."""
+    found = []
+    for name, old_row in before.items():
+        new_row = after.get(name, {})
+        for figure in LIMITED:
+            old, new = old_row.get(figure, 0), new_row.get(figure, 0)
+            if new > old and _is_significant(old, new):
+                found.append(_describe(name, figure, old, new))
+    return found
+
+
+def _is_significant(old: float, new: float) -> bool:
+    return 100 * abs(new - old) >= TOLERANCE_PERCENT * old
+
+
+def _describe(name: str, figure: str, old: float, new: float) -> str:
+    percent = f" ({new / old - 1:+.0%})" if old else ""
+    return f"{name}: {figure} went from {old:,} to {new:,}{percent}"

@@ -4,13 +4,10 @@ Every row has its own cluster, so that a change to one operation leaves the othe
 """
 
 import asyncio
-import gc
 import math
-import sys
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from random import Random
 from statistics import fmean
 from tempfile import TemporaryDirectory
 from unittest.mock import patch
@@ -19,22 +16,18 @@ from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from labrpc.sim.network import Faults
 from raft.host.host import CompactionConfig
-from shardkv import aio
-from shardkv.group.statemachine.store_machine import StoreMachine
 from shardkv.store.async_store import AsyncStore
 from simulator.cluster import SimCluster
 from simulator.node import SimNode
 from tests.costs.ledger import Figures
 from tests.costs.workloads import (
     CLUSTER,
-    EMBEDDED,
     KEYS,
     VALUE,
     Setting,
     Workload,
     every_kind_of_write,
 )
-from tests.support.calls import Calls
 
 HOP_SECONDS = 0.001
 FAULTS = {"kill": SimNode.kill, "pause": SimNode.pause, "power loss": SimNode.crash}
@@ -52,8 +45,6 @@ def measure() -> dict[str, Figures]:
     with TemporaryDirectory() as directory, patch("asyncio.to_thread", on_the_loop):
         for name, workload in CLUSTER.items():
             rows[_title(name)] = run(_on_cluster(workload, Path(directory)))
-        for name in EMBEDDED:
-            rows[f"embedded: {_title(name)}"] = run(_embedded(CLUSTER[name], Path(directory)))
     for name, fault in FAULTS.items():
         trials = [run(_outage(fault, trial)) for trial in range(TRIALS)]
         means = {figure: round(fmean(one[figure] for one in trials)) for figure in trials[0]}
@@ -76,8 +67,6 @@ async def _start(seed: str) -> tuple[SimCluster, AsyncStore, list[str]]:
         faults=Faults(delay_seconds_min=HOP_SECONDS, delay_seconds_max=HOP_SECONDS),
         compaction=CompactionConfig(),
     )
-    cluster.new_machine = StoreMachine  # The checker's calls to the product must not count.
-    cluster.checks_directories = False
     kv, controller = await cluster.bootstrap()
     config = (await controller.newest()).config
     shards = dict(zip(await kv.shards_of(KEYS), KEYS, strict=True))
@@ -107,19 +96,6 @@ async def _on_cluster(workload: Workload, directory: Path) -> Figures:
     return await _count(workload, Setting(kv, *keys, clients, connect, directory), counters)
 
 
-async def _embedded(workload: Workload, directory: Path) -> Figures:
-    """Count on an in-memory store, because one on disk needs threads."""
-    rng, loop = Random(1), asyncio.get_running_loop()
-    with (
-        patch("secrets.randbits", rng.getrandbits),
-        patch("secrets.token_bytes", rng.randbytes),
-        patch("time.time_ns", lambda: int((1_800_000_000 + loop.time()) * 1e9)),
-    ):
-        async with aio.open(":memory:") as kv:
-            await kv.put(KEYS[0], VALUE)
-            return await _count(workload, Setting(kv, *KEYS[:3], [], lambda: kv, directory), dict)
-
-
 async def _count(workload: Workload, on: Setting, counters: Callable[[], Figures]) -> Figures:
     loop = asyncio.get_running_loop()
     for times in (1, workload.times):
@@ -127,17 +103,11 @@ async def _count(workload: Workload, on: Setting, counters: Callable[[], Figures
             await workload.prepare(on)
         # Let the preparation's background work end, and start at a fixed phase of the timers.
         await asyncio.sleep(math.ceil(loop.time()) + 0.5 - loop.time())
-        calls, before, started = Calls(), counters(), loop.time()
-        gc.disable()  # The collector would finalize generators at arbitrary times.
-        sys.setprofile(calls)
-        try:
-            for _ in range(times):
-                await workload.action(on)
-        finally:
-            sys.setprofile(None)
-            gc.enable()
+        before, started = counters(), loop.time()
+        for _ in range(times):
+            await workload.action(on)
     counts = {name: count - before[name] for name, count in counters().items()}
-    return {"ms": round(1000 * (loop.time() - started), 2), **counts, "calls": calls.count}
+    return {"ms": round(1000 * (loop.time() - started), 2), **counts}
 
 
 async def _outage(fault: Callable[[SimNode], None], trial: int) -> Figures:

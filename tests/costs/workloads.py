@@ -200,12 +200,3 @@ CLUSTER: dict[str, Workload] = {
         lambda on: every_kind_of_write(on.connect(), on.key, on.far), 10
     ),
 }
-EMBEDDED = (
-    "get",
-    "put",
-    "put with a TTL",
-    "txn in one group",
-    "list 10 keys",
-    "put_many of 1,000 keys",
-)
-"""The workloads that also run on an embedded store."""

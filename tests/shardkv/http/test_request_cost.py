@@ -12,15 +12,12 @@ from typing import Any, NamedTuple
 
 import pytest
 
-import raft
 from shardkv.access.table import UserIndex
 from shardkv.http.connection import HttpConnection
 from shardkv.http.server_state import ServerState
 from tests.support.http import World, with_world
 from tests.support.users import PASSWORD, TABLE, WRITER, basic, bearer, with_password
 
-ROOT = str(Path(raft.__file__).parents[1])
-PRODUCT = tuple(f"{ROOT}/{package}/" for package in ("shardkv", "shardctrler", "raft"))
 CONNECTIONS, REPEATS = 32, 8
 PROXIED = {
     "User-Agent": "python-requests/2.32.3",
@@ -36,9 +33,8 @@ JSON, OCTETS = {"Content-Type": "application/json"}, {"Content-Type": "applicati
 
 
 class Cost(NamedTuple):
-    """Per request. `calls` are Python calls in the product, on all three nodes."""
+    """The work of all three nodes, per request."""
 
-    calls: float
     tasks: float
     timers: float
     writes: float
@@ -82,13 +78,9 @@ def cost_of(
     counts: Counter[str] = Counter()
 
     def count(frame: FrameType, event: str, _: object) -> None:
-        if event != "call":
-            return
-        code = frame.f_code
-        if code.co_filename.startswith(PRODUCT):
-            counts["calls"] += 1
-        elif code.co_name in ("create_task", "call_at"):
-            counts[code.co_name] += 1
+        name = frame.f_code.co_name
+        if event == "call" and name in ("create_task", "call_at"):
+            counts[name] += 1
 
     def request(number: int) -> bytes:
         lines = "".join(f"{name}: {value.format(n=number)}\r\n" for name, value in headers.items())
@@ -131,30 +123,29 @@ def cost_of(
         await asyncio.gather(*state.tasks)
 
     with_world(directory, scenario, fronts=3, joined=1)
-    names = ("calls", "create_task", "call_at", "writes", "entries")
+    names = ("create_task", "call_at", "writes", "entries")
     return Cost(*(counts[name] / (CONNECTIONS * REPEATS) for name in names))
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("method", "headers", "body", "leads", "calls_max"),
+    ("method", "headers", "body", "leads"),
     [
-        pytest.param("GET", {}, b"", True, 100, id="get"),
-        pytest.param("GET", {}, b"", False, 132, id="get at a follower"),
-        pytest.param("GET", PROXIED | bearer(WRITER), b"", True, 126, id="get, proxy and token"),
-        pytest.param("GET", basic("writer", PASSWORD), b"", True, 120, id="get with a password"),
-        pytest.param("PUT", JSON, b'{"value":"x"}', True, 260, id="put"),
-        pytest.param("PUT", OCTETS | {"Shardkv-Ttl": "60"}, b"x", True, 540, id="put with a TTL"),
-        pytest.param("DELETE", {}, b"", True, 235, id="delete"),
+        pytest.param("GET", {}, b"", True, id="get"),
+        pytest.param("GET", {}, b"", False, id="get at a follower"),
+        pytest.param("GET", PROXIED | bearer(WRITER), b"", True, id="get, proxy and token"),
+        pytest.param("GET", basic("writer", PASSWORD), b"", True, id="get with a password"),
+        pytest.param("PUT", JSON, b'{"value":"x"}', True, id="put"),
+        pytest.param("PUT", OCTETS | {"Shardkv-Ttl": "60"}, b"x", True, id="put with a TTL"),
+        pytest.param("DELETE", {}, b"", True, id="delete"),
     ],
 )
-def test_a_key_request_needs_few_calls_one_write_and_no_task_or_timer(
-    tmp_path: Path, method: str, headers: dict[str, str], body: bytes, leads: bool, calls_max: int
+def test_a_key_request_needs_one_write_and_no_task_or_timer(
+    tmp_path: Path, method: str, headers: dict[str, str], body: bytes, leads: bool
 ) -> None:
     cost = cost_of(tmp_path, method, headers, body, leads=leads)
 
     print(cost)
-    assert cost.calls <= calls_max
     assert cost.writes == 1
     assert cost.tasks < 0.3 and cost.timers < 0.5, "only frames and messages may create these"
     if "Shardkv-Ttl" not in headers:

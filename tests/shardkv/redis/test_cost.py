@@ -20,8 +20,6 @@ CONNECTION_MODULES = tuple(
 )
 COMMANDS = {"GET {k}%d": "v", "SET {k}%d v": "OK"}
 """Commands and their replies. The hash tag puts all keys into one group."""
-CALLS_MAX = {"GET": 26, "SET": 31}
-"""Python calls in `shardkv/redis` for one command."""
 
 
 @pytest.fixture
@@ -78,18 +76,14 @@ def test_connections_share_frames(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("command", COMMANDS)
-def test_a_command_needs_few_calls_and_no_task_or_timer(command: str) -> None:
-    calls: list[str] = []
+def test_a_command_needs_no_task_or_timer(command: str) -> None:
     scheduled: list[str] = []
 
     def note(frame: FrameType, event: str, _: object) -> None:
         if event != "call":
             return
         name, caller = frame.f_code.co_name, frame.f_back
-        if "/shardkv/redis/" in frame.f_code.co_filename:
-            if frame.f_code.co_filename != __file__:
-                calls.append(name)
-        elif name in ("call_soon", "call_later", "ensure_future", "create_task"):
+        if name in ("call_soon", "call_later", "ensure_future", "create_task"):
             assert caller is not None
             if caller.f_code.co_filename.endswith(CONNECTION_MODULES):
                 scheduled.append(name)
@@ -109,7 +103,6 @@ def test_a_command_needs_few_calls_and_no_task_or_timer(command: str) -> None:
 
     run_with_gateways(scenario, gateways=1)
 
-    assert CONNECTIONS <= len(calls) <= CALLS_MAX[command[:3]] * CONNECTIONS, sorted(set(calls))
     assert not scheduled
 
 

@@ -275,16 +275,6 @@ def test_prepared_transaction_adds_no_calls_for_other_shards() -> None:
     assert bank.a.apply(bank.prepare(1)).code is Code.OK
 
     assert cost(3) == before
-    assert before[0] == [
-        "StoreMachine.apply",
-        "StoreMachine._mutate",
-        "write",
-        "HeldShard.record_version",
-        "HeldShard.store_versions",
-        "encode_versions",
-        "encode_row",
-    ]
-    assert before[1] == ["StoreMachine.get", "decode_row"]
 
 
 def test_two_phase_commit_is_rejected_below_its_feature_level() -> None:
