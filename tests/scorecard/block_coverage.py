@@ -16,11 +16,14 @@ import pytest
 
 from tests.scorecard.block_instrumentation import ROOT, Flags
 from tests.scorecard.forked import TrialResult, run_tests
-from tests.support.tiers import REAL
 
 CACHE_DIR: Final = ROOT / ".venv" / "block-coverage"
-QUICK: Final = ("-m", "quick")
-IN_PROCESS: Final = ("tests", *(f"--ignore={path}" for path in REAL))
+NOT_LONG: Final = ("-m", "not long")
+IN_PROCESS: Final = (
+    "tests",
+    "--ignore=tests/processes",
+    "--ignore=tests/shardkv/http/test_real_node.py",
+)
 
 
 class Coverage(NamedTuple):

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.scorecard import mistakes
 from tests.scorecard.block_instrumentation import ROOT
 from tests.scorecard.mutations import mutants
 from tests.scorecard.safety_core import core_modules, equivalent_mutants
@@ -105,6 +106,32 @@ def test_the_tool_fails_until_the_tests_detect_every_mutant(tmp_path):
     assert run(unrelated) == (1, f"0 of {total} mutants were detected")
     assert run(direct, "--some", "3") == (0, "3 of 3 mutants were detected")
     assert run(unrelated, "--survivors") == (1, f"0 of {total - 3} mutants were detected")
+
+
+def test_only_the_core_files_that_changed_are_mutated(tmp_path, monkeypatch, capsys):
+    changed, unchanged = Path("raft/core/quorum.py"), Path("raft/core/log.py")
+    outside_the_core = Path("raft/core/status.py")
+    source = "def is_less(a, b):\n    return a < b\n"
+    monkeypatch.chdir(tmp_path)
+    changed.parent.mkdir(parents=True)
+    for path in (changed, unchanged, outside_the_core):
+        path.write_text(source)
+    identity = ("-c", "user.name=test", "-c", "user.email=test@example.com")
+    for command in ("init", "add raft", "commit --no-gpg-sign --message first"):
+        subprocess.run(["git", *identity, *command.split()], check=True)
+    monkeypatch.setattr("sys.argv", ["mistakes", "--changed-since", "HEAD"])
+    monkeypatch.setattr(mistakes, "with_collected_tests", lambda *arguments: 1)
+
+    outside_the_core.write_text(source + "\n")
+    assert mistakes.main() == 0
+    assert capsys.readouterr().out == "None of the files to mutate has changed since HEAD.\n"
+
+    changed.write_text(source + "\n")
+    assert mistakes.main() == 1
+    assert capsys.readouterr().out == f"Changed since HEAD: {changed}\n"
+
+    with pytest.raises(SystemExit, match="cannot compare the working tree with absent"):
+        mistakes.changed_since("absent")
 
 
 DEADLOCK = """
