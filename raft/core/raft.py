@@ -14,8 +14,8 @@ Source: Raft (extended version), figure 2, and the dissertation, chapters 3, 4, 
 Comments in this and the other packages use three kinds of references:
 
 - R1, S3, C2, L4 and similar IDs are invariants, defined in `simulator/invariants.py`.
-- "Safeguard B06" is a rule with a mutation test. `tests/scorecard/README.md` lists each mutation
-  and the test that detects it.
+- "Safeguard B06" is a rule with a mutation test. `tests/scorecard/README.md` says which files
+  hold the mutations.
 - `etcd#8501` is a bug in another implementation. `tests/raft/field-bugs.md` lists those that have
   regression tests here.
 """

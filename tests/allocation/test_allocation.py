@@ -7,10 +7,9 @@ import pytest
 from tests.allocation.checks import CRASH, Tolerance, tolerance
 from tests.allocation.commands import advice_in
 from tests.allocation.model import Disk, Node
+from tests.allocation.mutations import MUTATIONS, Mutation
 from tests.allocation.runner import simulate
 from tests.allocation.scenario import Event, NodeSpec, Scenario, generate
-from tests.scorecard.allocation import STORED_PLANS, rows
-from tests.scorecard.trials import Row
 from tests.support.stored_plans import file_name
 
 PLANS = Path(__file__).with_name("plans")
@@ -70,11 +69,9 @@ def test_a_stored_cluster_recovers_without_harm(path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "mutation", [row for row in rows() if row.trials is STORED_PLANS], ids=lambda row: row.id
-)
+@pytest.mark.parametrize("mutation", MUTATIONS, ids=lambda mutation: mutation.id)
 def test_a_stored_cluster_still_detects_its_mutation(
-    mutation: Row, monkeypatch: pytest.MonkeyPatch
+    mutation: Mutation, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     mutation.breaks(monkeypatch)
 

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
+from tests.drills.mutations import MUTATIONS, Mutation
 from tests.drills.runner import simulate
 from tests.drills.scenario import Scenario, generate
-from tests.scorecard.drills import MUTATIONS, Mutation
 from tests.support.seeds import some
 
 PLANS = {path.stem: path for path in sorted(Path(__file__).with_name("plans").glob("*.plan"))}

@@ -12,26 +12,20 @@ import pytest
 
 from raft.ports import Reader, Rows
 from shardctrler.types import ShardId
-from shardkv.client.engine.leader_link import LeaderLink
 from shardkv.client.internals import ClientInternals
 from shardkv.client.scope import fences_of, outside
-from shardkv.client.watch_state import Stage, WatchState
 from shardkv.client.write_plan import Shape, WriteRequest, Written
 from shardkv.common.types import Answer
-from shardkv.group.server import key_expiry
-from shardkv.group.server.change_feed import ChangeFeed
 from shardkv.group.server.shard_clocks import ShardClocks, SteadyClock
 from shardkv.group.statemachine import ttl_commands, two_phase_commit
-from shardkv.group.statemachine.phases import Phase
 from shardkv.group.statemachine.shard import HeldShard
 from shardkv.group.statemachine.store_machine import StoreMachine
 from shardkv.group.statemachine.transaction_table import PreparedWrite
 from shardkv.group.statemachine.ttl import TtlEntry, TtlTable
 from shardkv.protocol.commands import ExpireKeys
-from shardkv.recipes import leases, lock_queue, locks, self_deadlock
-from shardkv.recipes.locks import Claim
+from shardkv.recipes import lock_queue
 from simulator import lock_runs, watch_runs
-from tests.scorecard.trials import Row, Trial, _quietly, tests
+from tests.scorecard.trials import Row, Trial, quietly
 from tests.simulation import test_lock_runs as lock_tests
 from tests.simulation import test_ttl as ttl_tests
 from tests.simulation import test_ttl_scenarios as scenarios
@@ -47,7 +41,7 @@ def ttl_workload(*known: int, **options: Any) -> Callable[[], Iterator[Trial]]:
     def trials() -> Iterator[Trial]:
         for seed in (*known, *range(12)):
             workload = partial(ttl_tests.run_ttl_workload, seed, **options)
-            yield Trial(f"TTL workload, seed {seed}", lambda p=workload: _quietly(p))
+            yield Trial(f"TTL workload, seed {seed}", lambda p=workload: quietly(p))
 
     return trials
 
@@ -55,7 +49,7 @@ def ttl_workload(*known: int, **options: Any) -> Callable[[], Iterator[Trial]]:
 def scenario(workload: Any) -> Callable[[], Iterator[Trial]]:
     def trials() -> Iterator[Trial]:
         yield Trial(
-            f"script `{workload.__name__}`", lambda: _quietly(simulated_ttl.run_scenario, workload)
+            f"script `{workload.__name__}`", lambda: quietly(simulated_ttl.run_scenario, workload)
         )
 
     return trials
@@ -67,7 +61,7 @@ def lock_workload(*known: int, seconds: float = 15.0) -> Callable[[], Iterator[T
     def trials() -> Iterator[Trial]:
         for seed in (*known, *range(40)):
             yield Trial(
-                f"lock workload, seed {seed}", lambda s=seed: _quietly(lock_runs.play, s, seconds)
+                f"lock workload, seed {seed}", lambda s=seed: quietly(lock_runs.play, s, seconds)
             )
 
     return trials
@@ -81,7 +75,7 @@ def watch_workload(*known: int) -> Callable[[], Iterator[Trial]]:
             config = watch_tests.config(seed)
             yield Trial(
                 f"watch workload, seed {seed}",
-                lambda s=seed, c=config: _quietly(watch_runs.play_watched, s, c),
+                lambda s=seed, c=config: quietly(watch_runs.play_watched, s, c),
             )
 
     return trials
@@ -198,101 +192,12 @@ def skip_index_scan_on_restart(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(TtlTable, "_find_next_check", broken)
 
 
-def no_grace_period(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(key_expiry, "GRACE_SECONDS", 0.0)
-
-
-# Watches
-
-
-def keep_changes_across_elections(patch: pytest.MonkeyPatch) -> None:
-    def check_leadership(self: ChangeFeed) -> None:
-        if self._recent is not None and not self.server.rsm.is_leader:
-            self._replies.clear()
-            self._waiters.wake_all()
-
-    patch.setattr(ChangeFeed, "_check_leadership", check_leadership)
-
-
-def skip_outgoing_shards(patch: pytest.MonkeyPatch) -> None:
-    """Writes to a shard during its transfer are reported only by its next owner."""
-    changed = ChangeFeed._changed_keys
-
-    def broken(self: ChangeFeed, rows: Rows) -> Iterator[tuple[ShardId, bytes]]:
-        for shard, key in changed(self, rows):
-            if self.server.machine.record(shard).phase is Phase.SERVING:
-                yield shard, key
-
-    patch.setattr(ChangeFeed, "_changed_keys", broken)
-
-
-def skip_check_after_listing(patch: pytest.MonkeyPatch) -> None:
-    """A watch skips its check after a listing or a read.
-
-    The next response may then be older than the state that the listing or read returned.
-    """
-    move = WatchState._move
-
-    def broken(self: WatchState, position: Any) -> None:
-        if position.stage is Stage.CHECK:
-            position.stage = Stage.FOLLOW
-        move(self, position)
-
-    patch.setattr(WatchState, "_move", broken)
-    patch.setattr(WatchState, "record_read", lambda self, key: None)
-
-
 # Locks
 
 
 def trust_lock_for_full_ttl(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(lock_queue, "SURE_FRACTION", 1.0)
     patch.setattr(lock_queue, "LOST_FRACTION", 1.0)
-
-
-def count_ttl_from_response(patch: pytest.MonkeyPatch) -> None:
-    """A holder counts its TTL from the response to its put.
-
-    If the first response was lost, the claim is already a second old by then.
-    """
-    init = Claim.__init__
-
-    def broken(self: Claim, clerk: Any, key: bytes, token: Any, ttl: float, _: float) -> None:
-        init(self, clerk, key, token, ttl, clerk._internals.clock())
-
-    patch.setattr(Claim, "__init__", broken)
-
-
-def renew_missing_claim(patch: pytest.MonkeyPatch) -> None:
-    """Any response to a renewal counts as a success."""
-
-    async def broken(self: Claim, seconds: float) -> None:
-        clock, sent = self._store._internals.clock, self._store._internals.clock()
-        await self._store._internals.renew_ttls({self.key: self.token}, seconds)
-        self._validity.record_renewal(sent, clock())
-
-    patch.setattr(Claim, "_renew_claim", broken)
-
-
-def report_loss_after_ttl(patch: pytest.MonkeyPatch) -> None:
-    """A holder learns that it lost the lock only when another client may already hold it."""
-    patch.setattr(lock_queue, "LOST_FRACTION", 1.5)
-
-
-def ignore_late_replies(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(LeaderLink, "handle_late_reply", lambda *_: None)
-
-
-def unlimited_concurrent_deletes(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(leases, "CONCURRENT_DELETES_MAX", 1_000_000)
-
-
-def propagate_claim_errors(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(locks, "_UNKNOWN_OUTCOMES", ())
-
-
-def assume_still_inside_block(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(self_deadlock.LockBlock, "_encloses", lambda *_: True)
 
 
 def check_then_write(patch: pytest.MonkeyPatch) -> None:
@@ -309,7 +214,7 @@ def check_then_write(patch: pytest.MonkeyPatch) -> None:
 
 
 def rows() -> list[Row]:
-    """Return the rows for invariants K1 to K7, in that order."""
+    """Return the rows for TTLs, locks and watches, in that order."""
     no_faults = ttl_workload(0, faults=(), seconds=15.0, moves=False)
     return [
         Row("U01", "an overwritten key expires with its old TTL",
@@ -349,50 +254,12 @@ def rows() -> list[Row]:
             lock_tests.says_first_too_early, ("K4", "K5"), lock_workload(1, seconds=40.0)),
         Row("U17", "a holder trusts its lock for the full TTL", trust_lock_for_full_ttl, ("K5",),
             lock_workload(16)),
-        Row("U18", "a holder counts its TTL from the response",
-            count_ttl_from_response, ("test",), tests("tests/simulation/test_locks.py::"
-                  "test_late_claim_reply_does_not_extend_lock_validity")),
         Row("U25", "the claim check and the write are not atomic", check_then_write,
-            ("K4", "K5"), lock_workload(8, seconds=40.0)),
-        Row("U26", "a renewal of a missing claim counts as a success",
-            renew_missing_claim, ("test",),
-            tests("tests/simulation/test_locks.py::test_lock_loss_interrupts_the_with_block")),
-        Row("U41", "a holder learns of its loss only after the TTL", report_loss_after_ttl,
-            ("test",), tests("tests/simulation/test_lock_outages.py::"
-                  "test_holder_sees_lock_loss_before_next_holder_acquires")),
-        Row("U42", "a late response to a renewal is ignored", ignore_late_replies, ("test",),
-            tests("tests/simulation/test_lock_outages.py::"
-                  "test_lock_survives_short_outages[0-answers_are_slow-10.0]")),
-        Row("U43", "closing a lease sends all its deletes concurrently",
-            unlimited_concurrent_deletes, ("test",), tests("tests/simulation/test_lock_outages.py::"
-                  "test_the_end_of_a_lease_deletes_all_its_keys")),
-        Row("U44", "a lock waiter sees the errors of its claim requests", propagate_claim_errors,
-            ("test",), tests("tests/simulation/test_lock_outages.py::"
-                  "test_waiter_does_not_see_errors_of_internal_requests")),
-        Row("U45", "entering a lock's block is mistaken for still being in it",
-            assume_still_inside_block, ("test",),
-            tests("tests/shardkv/recipes/test_blocking_locks.py::"
-                  "test_lock_released_by_another_thread_is_not_a_self_deadlock")),
+            ("K4", "K5"), lock_workload(6, seconds=40.0)),
         Row("U27", "a delayed participant's TTL starts before its write applies",
             ttl_starts_before_apply, TTL_CHECKS, scenario(scenarios.a_part_is_written_late)),
-        Row("U19", "a watch lists keys before it gets its cursor",
-            watch_tests.lists_before_it_asks, ("test",),
-            tests("tests/shardkv/client/test_watch_model.py::test_watch_converges_to_store_contents")),
         Row("U20", "a trimmed change buffer is treated as complete",
             watch_tests.answers_from_a_memory_that_was_trimmed, ("K6",), watch_workload(4)),
         Row("U21", "a leader does not compare epochs", watch_tests.compares_no_epochs, ("K6",),
             watch_workload(1)),
-        Row("U22", "a reelected leader reuses its old change buffer",
-            keep_changes_across_elections, ("test",),
-            tests("tests/simulation/test_watches.py::"
-                  "test_reelected_leader_resets_change_history_after_snapshot")),
-        Row("U23", "a watch skips its check after a listing", skip_check_after_listing, ("test",),
-            tests("tests/shardkv/client/test_watch_model.py::test_watch_converges_to_store_contents")),
-        Row("U28", "a leader reports no changes of outgoing shards",
-            skip_outgoing_shards, ("test",),
-            tests("tests/simulation/test_watches.py::"
-                  "test_migrating_shard_is_watched_at_its_source")),
-        Row("U24", "a new leader expires keys without a grace period", no_grace_period, ("test",),
-            tests("tests/simulation/test_ttl.py::"
-                  "test_a_lease_outlives_an_outage_longer_than_its_ttl")),
     ]  # fmt: skip

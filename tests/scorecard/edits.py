@@ -35,7 +35,7 @@ class Edit(NamedTuple):
         """Return the module's source before and after the edit.
 
         Raises:
-            LookupError: `old` is missing or occurs more than once. Update the row to match the
+            LookupError: `old` is missing or occurs more than once. Update the edit to match the
                 code.
         """
         source = Path(importlib.import_module(self.module).__file__ or "").read_text()

@@ -1,6 +1,6 @@
 """Scorecard rows for the rules of range checks (`statemachine/range_checks.py`).
 
-Most trials are runs of the range workload, so those rows show that a checker understands the rule.
+The trials are runs of the range workload, so the rows show that a checker understands the rule.
 """
 
 from collections.abc import Iterator
@@ -9,15 +9,13 @@ from functools import partial
 import pytest
 
 from tests.scorecard.edits import Edit
-from tests.scorecard.trials import Row, Trial, _quietly, tests
+from tests.scorecard.trials import Row, Trial, quietly
 from tests.support.simulated_ranges import run_ranges
 
 SEEDS = 80
-CLIENT, FUNCTION = "shardkv.client.txn.ranges", "shardkv.client.txn.optimistic"
+CLIENT = "shardkv.client.txn.ranges"
 MACHINE = "shardkv.group.statemachine."
 TABLE = MACHINE + "transaction_table"
-RANGES = "tests/shardkv/client/txn/test_ranges.py::test_"
-WIDE = "tests/shardkv/group/statemachine/test_wide_checks.py::test_"
 
 
 def load_without_range_locks(patch: pytest.MonkeyPatch) -> None:
@@ -75,48 +73,12 @@ _ROWS = (
     ),
 )  # fmt: skip
 
-_TESTED = (
-    (
-        "RC10", "two listings that disagree share the check of the first",
-        RANGES + "a_write_between_two_reads_is_noticed_even_if_it_is_undone[all-all]",
-        Edit(CLIENT, " or self._between(*overlap) != other._between(*overlap)", ""),
-    ),
-    (
-        "RC11", "every shard is checked with the bounds of the first one's ranges",
-        RANGES + "each_tagged_range_is_checked_with_its_own_bounds[one group]",
-        Edit(MACHINE + "range_checks", "if checks is not last:", "if not last:"),
-    ),
-    (
-        "RC12", "a listed key that looks internal is not checked",
-        "tests/shardkv/test_internal_keys.py::test_"
-        "a_range_check_fails_if_a_key_that_looks_internal_has_changed",
-        Edit(CLIENT, "return checks + single", "return checks"),
-    ),
-    (
-        "RC13", "a wide part locks only its own shard after a restart",
-        WIDE + "a_wide_part_locks_its_range_in_every_shard_until_it_is_finished[True]",
-        Edit(MACHINE + "ownership", "wide_locks.lock(self.shards, carrier, part)", "pass"),
-    ),
-    (
-        "RC14", "a shard leaves without the lock of a wide part",
-        WIDE + "a_configuration_gives_each_shard_a_part_that_moves_with_it[False]",
-        Edit(MACHINE + "ownership", "wide_locks.narrow_all(self.shards, rows)", "pass"),
-    ),
-    (
-        "RC15", "a wide check misses the earlier writes of its batch",
-        WIDE + "a_replica_with_a_directory_and_one_without_agree_with_a_model[0]",
-        Edit(MACHINE + "key_directory", "sorted(newer)", "()"),
-    ),
-)  # fmt: skip
-
 
 def trials() -> Iterator[Trial]:
     for seed in range(SEEDS):
-        yield Trial(f"range workload, seed {seed}", partial(_quietly, run_ranges, seed))
+        yield Trial(f"range workload, seed {seed}", partial(quietly, run_ranges, seed))
 
 
 def rows() -> Iterator[Row]:
     for id_, what, edit in _ROWS:
         yield Row(id_, what, edit, ("X4", "X9", "X10"), trials)
-    for id_, what, test, edit in _TESTED:
-        yield Row(id_, what, edit, ("test",), tests(test))

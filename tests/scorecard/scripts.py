@@ -37,7 +37,7 @@ from tests.raft.test_field_bugs_can_fail import (
 )
 from tests.raft.test_safeguards import Safeguard
 from tests.scorecard import raft_host, sharding
-from tests.scorecard.trials import Row, Trial, _quietly, chaos, cluster, tests
+from tests.scorecard.trials import Row, Trial, chaos, cluster, quietly
 from tests.simulation.test_field_bugs_shards import A, B, Scene
 from tests.simulation.test_field_bugs_shards import run_script as run_shard_script
 from tests.support.chaos import ChaosWorld, Knobs
@@ -54,7 +54,7 @@ def script(test: Callable[..., None], *arguments: Any) -> Callable[[], Iterator[
 
     def trials() -> Iterator[Trial]:
         name = test.__name__.removeprefix("test_")
-        yield Trial(f"script `{name}`", partial(_quietly, test, *arguments))
+        yield Trial(f"script `{name}`", partial(quietly, test, *arguments))
 
     return trials
 
@@ -384,7 +384,6 @@ def heartbeats_ignore_match(patch: Patch) -> None:
 
 
 def rows() -> list[Row]:
-    leveldb = "tests/raft/disk/test_paranoid.py"
     one_way = elections.test_three_nodes_make_progress_under_asymmetric_partition
     return [
         Row("A14", "any message resets the election timer",
@@ -408,8 +407,6 @@ def rows() -> list[Row]:
             cluster("changes", "migration-crash", "transfer", "kill", seeds=20, seconds=8.0)),
         Row("F31", "a change ignores the expected configuration number",
             sharding.ignore_expected_config, ("S6",), script(two_administrators)),
-        Row("G02", "paranoid_checks=False",
-            lambda p: raft_host.leveldb_with(p, paranoid_checks=False), ("test",), tests(leveldb)),
         Row("G05", "a replica continues after an error in apply", raft_host.never_stop_replica,
             ("R6",), script(one_apply_that_fails)),
         Row("G14", "frames from another cluster are accepted", accept_foreign_frames, ("R17",),

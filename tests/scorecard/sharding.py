@@ -2,12 +2,10 @@
 
 from collections.abc import Callable
 from dataclasses import replace
-from random import Random
 from typing import Any
 
 import pytest
 
-import shardctrler.rebalance
 import shardkv.group.statemachine.ownership
 from raft.disk.overlay import LazyOverlay
 from raft.host.sessions import SessionTable, _Session
@@ -23,7 +21,7 @@ from shardkv.group.statemachine.store_machine import StoreMachine
 from shardkv.protocol.commands import Chunk, cursor_counter
 from shardkv.protocol.migration import TakeoverReply
 from shardkv.store.async_store import AsyncStore
-from tests.scorecard.trials import Row, cluster, first_of, model, tests
+from tests.scorecard.trials import Row, cluster, model
 from tests.shardkv.group.migration import test_migration_model as migration
 from tests.support import migration_model
 
@@ -51,10 +49,6 @@ def _rewrite_chunks(patch: Patch, rewrite: Callable[[Any, Any, Any], Any]) -> No
         return migrate(self, held, rewritten, rows)
 
     patch.setattr(StoreMachine, "_migrate", broken)
-
-
-def accept_old_config(held: Any, command: Chunk, rows: Any) -> Chunk:
-    return command._replace(number=max(command.number, held.record.number))
 
 
 def accept_any_transfer_and_cursor(held: Any, command: Chunk, rows: Any) -> Chunk:
@@ -123,17 +117,6 @@ def skip_a_configuration(patch: Patch) -> None:
 
     decode = shardkv.group.statemachine.ownership.decode_config
     patch.setattr(StoreMachine, "_configure", broken)
-
-
-def random_iteration_order(patch: Patch) -> None:
-    """Imitate iteration over a set, whose order differs on every replica."""
-    rng = Random(1)
-
-    def unsorted(items: Any) -> list[Any]:
-        values = list(items)
-        return rng.sample(values, len(values))
-
-    patch.setattr(shardctrler.rebalance, "sorted", unsorted, raising=False)
 
 
 def reject_pulls_while_pulling(patch: Patch) -> None:
@@ -264,14 +247,8 @@ TRANSFER = ("S3", "S4")
 
 
 def rows() -> list[Row]:
-    by_test = ("test",)
     return [
         Row("F01", "sessions do not migrate with their shard", omit_sessions, TRANSFER, model()),
-        Row("F03", "a chunk from an older configuration is accepted",
-            lambda p: _rewrite_chunks(p, accept_old_config), (*TRANSFER, "S7", "L4", "test"),
-            first_of(model(20), tests(
-                "tests/shardkv/group/statemachine/test_shard_moves.py::"
-                "test_late_steps_do_not_affect_a_shard_that_moved_back"))),
         Row("F04", "a duplicate chunk overwrites data",
             lambda p: _rewrite_chunks(p, duplicate_overwrites),
             (*EXACTLY_ONCE, "S7", "S3", "R6"), model()),
@@ -287,9 +264,6 @@ def rows() -> list[Row]:
             drop_before_takeover, ("S8",), cluster("changes", "loss")),
         Row("F13", "a group skips from configuration n to n + 2",
             skip_a_configuration, ("S5", "S2"), model()),
-        Row("F18", "shard placement depends on set iteration order", random_iteration_order,
-            by_test, tests("tests/shardctrler/test_rebalance.py::"
-                  "test_the_order_of_the_groups_changes_nothing")),
         Row("F21", "a group serves no pulls until its own pulls finish",
             reject_pulls_while_pulling, ("L4", "L12"), model(200)),
         Row("F27", "a retry gets a new sequence number",

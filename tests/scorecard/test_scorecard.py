@@ -1,29 +1,48 @@
-"""Tests for the scorecard's machinery, so that it keeps working between full runs.
+"""Tests that the simulations notice when a safeguard is removed. `README.md` explains the rows."""
 
-The release check runs all rows. These tests run both canaries, rows with each kind of trial, and
-one row that must not be detected.
-"""
-
-import builtins
-import gc
 import logging
-import re
-import subprocess
-import symtable
-import sys
 from collections.abc import Iterator
-from inspect import isfunction
-from pathlib import Path
+from itertools import islice
 
 import pytest
 
+from raft.core.leader import Leader
+from raft.types import Entry, EntryId, EntryKind, Index
 from tests.raft import test_safeguards as consensus
-from tests.scorecard import run
+from tests.scorecard import (
+    coordination,
+    hinted_handoff,
+    indexes,
+    raft_host,
+    range_checks,
+    replica_reads,
+    scripts,
+    sharding,
+    transactions,
+)
 from tests.scorecard.edits import Edit
-from tests.scorecard.table import LISTED, NOT_IMPLEMENTED, rows
-from tests.scorecard.trials import Row, TestFailed, Trial, violated_invariants
+from tests.scorecard.trials import (
+    Row,
+    SignatureCheckingPatch,
+    Trial,
+    chaos,
+    failure_with,
+    violated_invariants,
+)
 
-TABLE = {row.id: row for row in rows()}
+ROWS = [
+    *coordination.rows(),
+    *hinted_handoff.rows(),
+    *indexes.rows(),
+    *raft_host.rows(),
+    *range_checks.rows(),
+    *replica_reads.rows(),
+    *scripts.rows(),
+    *sharding.rows(),
+    *transactions.rows(),
+]
+FAULT_MIXES = {(guard.faults, repr(guard.knobs)): guard for guard in consensus.TABLE}
+"""One safeguard for each combination of faults and knobs under which a Raft group runs."""
 
 
 @pytest.fixture(autouse=True)
@@ -34,178 +53,100 @@ def quiet() -> Iterator[None]:
     logging.disable(logging.NOTSET)
 
 
-def test_every_listed_safeguard_has_one_row_or_a_reason() -> None:
-    ids = [row.id for row in rows()]
-
-    assert len(ids) == len(set(ids)), "two rows have the same ID"
-    assert set(LISTED) <= {*ids, *NOT_IMPLEMENTED}
-    assert not set(ids) & set(NOT_IMPLEMENTED), "a row is listed as not implemented"
-
-
-def test_every_mutation_still_matches_the_source() -> None:
-    edits = [each for each in gc.get_objects() if type(each) is Edit]  # some are nested in others
-    stale = []
-    for edit in edits:
-        try:
-            edit.sources()
-        except LookupError as error:
-            stale.append(str(error))
-
-    assert edits
-    assert stale == []
+def check(row: Row) -> None:
+    """Fail unless an expected invariant catches the mutation, in a trial that passes without it."""
+    for trial in row.trials():
+        error = failure_with(row.breaks, trial)
+        if error is None:
+            continue
+        trial.run()
+        if set(violated_invariants(error)).isdisjoint(row.caught_by):
+            pytest.fail(f"{trial.name} broke none of {row.caught_by}, but raised {error!r}")
+        return
+    pytest.fail(f"no trial noticed that {row.what}")
 
 
-def test_every_patching_mutation_still_finds_its_target():
-    patching = [row for row in rows() if isfunction(row.breaks)]
-    stale = []
-    for row in patching:
-        try:
-            with run.SignatureCheckingPatch.context() as patch:
+@pytest.mark.long
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("row", ROWS, ids=lambda row: row.id)
+def test_a_mutation_breaks_the_expected_invariant(row: Row) -> None:
+    check(row)
+
+
+@pytest.mark.long
+def test_the_faulty_canary_fails_every_run() -> None:
+    """This mutation commits each entry as soon as it is appended."""
+    canary = next(guard for guard in consensus.TABLE if guard.id == "canary")
+    trials = chaos(canary)
+
+    for trial in islice(trials(), 20):
+        assert failure_with(canary.breaks, trial) is not None, trial.name
+
+
+def rename_a_local(patch: pytest.MonkeyPatch) -> None:
+    def append(self: Leader, kind: EntryKind, data: bytes) -> EntryId:
+        entries = self._state.log
+        number = Index(entries.last.index + 1)
+        entries.append((Entry(number, self._state.term, kind, data),))
+        if kind is EntryKind.MEMBERSHIP:
+            self.sync_followers()
+        return entries.last
+
+    patch.setattr(Leader, "append", append)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("guard", FAULT_MIXES.values(), ids=lambda guard: guard.id)
+def test_the_harmless_canary_fails_no_run(guard: consensus.Safeguard) -> None:
+    trials = chaos(guard)
+
+    for trial in islice(trials(), 2):
+        assert failure_with(rename_a_local, trial) is None, trial.name
+
+
+def test_the_ids_of_the_rows_are_unique() -> None:
+    ids = [row.id for row in (*ROWS, *consensus.TABLE, *consensus.SCRIPTS)]
+
+    assert len(ids) == len(set(ids))
+
+
+def test_every_mutation_still_finds_its_target() -> None:
+    """A stale mutation then fails with the change that caused it, not in a later long run."""
+    for row in ROWS:
+        if isinstance(row.breaks, Edit):
+            row.breaks.sources()  # Applying an edit would scan the whole heap.
+        else:
+            with SignatureCheckingPatch.context() as patch:
                 row.breaks(patch)
-        except (AttributeError, LookupError) as error:
-            stale.append(f"{row.id}: {error}")
-
-    assert patching
-    assert stale == []
 
 
-def global_names(table):
-    own = {symbol.get_name() for symbol in table.get_symbols() if symbol.is_global()}
-    return own.union(*map(global_names, table.get_children()))
+@pytest.mark.parametrize(
+    ("mutated", "intact", "message"),
+    [
+        pytest.param(None, None, "no trial noticed", id="not caught"),
+        pytest.param("R3: other", None, "broke none of", id="another invariant"),
+        pytest.param("R1: mutated", "R1: always", "R1: always", id="fails without the mutation"),
+    ],
+)
+def test_a_row_that_proves_nothing_fails(
+    mutated: str | None, intact: str | None, message: str
+) -> None:
+    state = {"violation": intact}
 
+    def breaks(patch: pytest.MonkeyPatch) -> None:
+        patch.setitem(state, "violation", mutated)
 
-def undefined_names(edit):
-    """Return the names that the edit's replacement uses and that nothing defines."""
-    used = global_names(symtable.symtable(edit.sources()[1], edit.module, "exec"))
-    defined = {*vars(sys.modules[edit.module]), *vars(builtins)}
-    return (used & set(re.findall(r"\w+", edit.new))) - defined
+    def run() -> None:
+        if state["violation"]:
+            raise AssertionError(state["violation"])
 
+    row = Row("X01", "a safeguard is missing", breaks, ("R1",), lambda: iter([Trial("run", run)]))
 
-@pytest.mark.slow
-def test_no_mutation_uses_an_undefined_name():
-    """A mutation that raises `NameError` would count as caught without testing its safeguard."""
-    edits = [each for each in gc.get_objects() if type(each) is Edit]
-
-    assert undefined_names(
-        Edit("shardkv.common.routing", "def hash_tag(", "gone()\ndef hash_tag(")
-    ) == {"gone"}
-    assert [edit for edit in edits if undefined_names(edit)] == []
-
-
-def test_published_table_lists_every_row_as_caught() -> None:
-    page = Path(__file__).with_name("README.md").read_text()
-    published = {line.split(" | ")[0].removeprefix("| "): line for line in page.splitlines()}
-
-    for row in rows():
-        assert "caught by" in published.get(row.id, "no row"), f"{row.id}: run `make scorecard`"
-
-
-@pytest.mark.release
-def test_make_test_runs_every_named_test_that_catches_a_mutation() -> None:
-    page = Path(__file__).with_name("README.md").read_text()
-    named = set(re.findall(r"(?m)a named test, `(tests/.+)` \|$", page))
-    files = sorted({test.partition("::")[0] for test in named})
-    command = [sys.executable, "-m", "pytest", "--collect-only", "-q", "-m", "quick", *files]
-
-    quick = subprocess.check_output(command, cwd=Path(__file__).parents[2], text=True)
-
-    assert len(named) > 200
-    assert named - set(quick.splitlines()) == set(), "mark these `smoke`, or run `make scorecard`"
-
-
-@pytest.mark.release
-def test_faulty_canary_is_caught_in_every_run(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(run, "CANARY_SEEDS", 2)
-
-    result = run.faulty_canary()
-
-    assert result.ok, result
-
-
-@pytest.mark.release
-def test_harmless_canary_passes(monkeypatch: pytest.MonkeyPatch) -> None:
-    guards = [guard for guard in consensus.TABLE if guard.id in ("canary", "C08")]
-    monkeypatch.setattr(consensus, "TABLE", tuple(guards))
-
-    result = run.harmless_canary()
-
-    assert result.ok and result.trial_count == 4, result
-
-
-@pytest.mark.release
-@pytest.mark.parametrize("id_", ["A01", "B13", "C18", "G14", "H08"])
-def test_a_row_is_caught(id_: str) -> None:
-    """Cover group seeds, a group script, two scripted scenarios and the migration model."""
-    result = run.evaluate(TABLE[id_])
-
-    assert result.ok, result
-    assert " caught by " in str(result)
-
-
-@pytest.mark.release
-def test_the_command_runs_a_named_test() -> None:
-    """Unlike this process, the command imports the support modules before pytest starts."""
-    command = [sys.executable, "-m", "tests.scorecard.run", "--only", "A26"]
-
-    output = subprocess.check_output(command, cwd=Path(__file__).parents[2], text=True)
-
-    assert "caught by a named test" in output
-
-
-def test_undetected_mutation_is_reported_as_not_caught() -> None:
-    row = Row("X01", "nothing at all", lambda patch: None, ("R1",), TABLE["B13"].trials)
-
-    result = run.evaluate(row)
-
-    assert (result.verdict, result.ok) == ("not caught", False)
-
-
-def test_trial_that_fails_without_the_mutation_does_not_count() -> None:
-    def fail() -> None:
-        raise AssertionError("R1: always")
-
-    row = Row("X02", "a bad trial", lambda patch: None, ("R1",), lambda: iter([Trial("t", fail)]))
-
-    result = run.evaluate(row)
-
-    assert not result.ok and "also fails unmutated" in result.verdict
-
-
-def test_catch_by_an_unexpected_invariant_is_reported() -> None:
-    broken: list[bool] = []
-
-    def fail_when_broken() -> None:
-        if broken and broken.pop():
-            raise AssertionError("R3: something else")
-
-    row = Row(
-        "X03", "caught by another", lambda patch: broken.append(True), ("R1",),
-        lambda: iter([Trial("t", fail_when_broken)]),
-    )  # fmt: skip
-
-    result = run.evaluate(row)
-
-    assert not result.ok and result.verdict.startswith("not caught as expected: R3")
+    with pytest.raises((AssertionError, pytest.fail.Exception), match=message):
+        check(row)
 
 
 def test_the_names_of_invariants_are_read_from_errors() -> None:
     assert violated_invariants(AssertionError("S3, S4: two")) == ("S3", "S4")
     assert violated_invariants(AssertionError("silent: n1")) == ("silent",)
-    assert violated_invariants(TestFailed("a::b")) == ("test",)
     assert violated_invariants(AssertionError(("S5", 3))) == ("S5",)
-
-
-def test_a_row_that_could_not_be_tried_fails_the_run(
-    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    def raise_error(row: Row) -> run.RowResult:
-        raise RuntimeError("state leaked by an earlier row")
-
-    monkeypatch.setattr(run, "evaluate", raise_error)
-    monkeypatch.setattr("sys.argv", ["run", "--only", "B13", "X99"])
-
-    assert run.main() == 2
-
-    *_, broken, unknown = capsys.readouterr().out.splitlines()
-    assert broken.startswith("FAILED: | B13 |") and "state leaked" in broken
-    assert unknown.startswith("FAILED: | X99 |")

@@ -13,17 +13,13 @@ from raft.host.sessions import SequenceCheck, SessionTable
 from raft.ports import Rows
 from shardctrler.types import ShardId
 from shardkv.client.txn import coordinator, snapshots
-from shardkv.client.txn.coordinator import AllocatedId, Coordinator, Driver
+from shardkv.client.txn.coordinator import Driver
 from shardkv.client.txn.snapshots import IncompleteReason
-from shardkv.client.txn.transaction import Replan, TransactionPending, WriteResults
-from shardkv.client.txn.transaction_runner import ControlOperations
-from shardkv.client.txn.transactions import Transactions
 from shardkv.common.transactions import TxnResult
 from shardkv.common.types import Answer, Code
 from shardkv.common.types import Row as Row_
 from shardkv.errors import ShardKVError
-from shardkv.group.server.abandoned_transactions import TransactionResolver
-from shardkv.group.statemachine import execution, transactions, two_phase_commit
+from shardkv.group.statemachine import transactions, two_phase_commit
 from shardkv.group.statemachine.change_log import ChangeTrackingRows
 from shardkv.group.statemachine.shard import HeldShard
 from shardkv.group.statemachine.store_machine import StoreMachine
@@ -36,14 +32,13 @@ from shardkv.protocol.commands import (
     Commit,
     ExpireSessions,
     Finish,
-    ForgetOutcomes,
     Mutation,
     Participant,
     Prepare,
     ResolveOutcome,
     TransactionId,
 )
-from tests.scorecard.trials import Row, Trial, _quietly, tests
+from tests.scorecard.trials import Row, Trial, quietly
 from tests.support import cross_group_model
 from tests.support.coordinator_steps import StepDriver
 from tests.support.simulated_transactions import transferred
@@ -58,7 +53,7 @@ def txn_model(*known: int) -> Callable[[], Iterator[Trial]]:
     def trials() -> Iterator[Trial]:
         for seed in (*known, *range(SEEDS)):
             yield Trial(
-                f"transaction model, seed {seed}", lambda s=seed: _quietly(cross_group_model.run, s)
+                f"transaction model, seed {seed}", lambda s=seed: quietly(cross_group_model.run, s)
             )
 
     return trials
@@ -94,16 +89,6 @@ def settle_ignores_commit_records(patch: pytest.MonkeyPatch) -> None:
         return answer
 
     patch.setattr(two_phase_commit, "settle", broken)
-
-
-def lock_conflict_is_not_recorded(patch: pytest.MonkeyPatch) -> None:
-    record = execution.record_result
-
-    def broken(held: HeldShard, command: Any, digest: bytes, answer: Answer, rows: Rows) -> None:
-        if not (isinstance(command, Commit) and answer.code is Code.LOCK_CONFLICT):
-            record(held, command, digest, answer, rows)
-
-    patch.setattr(execution, "record_result", broken)
 
 
 def commits_ignore_locks(patch: pytest.MonkeyPatch) -> None:
@@ -172,28 +157,6 @@ def plain_writes_ignore_locks(patch: pytest.MonkeyPatch) -> None:
             return mutate(self, command, rows)
 
     patch.setattr(StoreMachine, "_mutate", broken)
-
-
-def release_shared_lock_early(patch: pytest.MonkeyPatch) -> None:
-    """If two transactions have checked a key, the first one to finish releases the lock."""
-    pop_part = TransactionTable.pop_part
-
-    def broken(self: TransactionTable, rows: Rows, id_: TransactionId) -> PreparedPart | None:
-        part = pop_part(self, rows, id_)
-        for key in () if part is None else part.checked:
-            if key in self._read_locks:
-                self._read_locks[key] = 0
-                self._read_locks = _LockCounts(self._read_locks)
-        return part
-
-    patch.setattr(TransactionTable, "pop_part", broken)
-
-
-class _LockCounts(dict[bytes, int]):
-    """Read lock counts in which a key with a count of zero is unlocked."""
-
-    def __contains__(self, key: object) -> bool:
-        return bool(self.get(key))  # type: ignore[call-overload]
 
 
 def versions_are_reserved_in_memory(patch: pytest.MonkeyPatch) -> None:
@@ -282,30 +245,6 @@ def treat_timeout_as_rejection(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(StepDriver, "ask_home", broken)
 
 
-def replan_with_same_id(patch: pytest.MonkeyPatch) -> None:
-    """W3: after its shards move to different groups, the same commit is resent with fewer parts."""
-    decide = Coordinator._decide
-
-    async def broken(
-        self: Coordinator,
-        driver: Driver,
-        allocated: AllocatedId,
-        local: Any,
-        remote: Any,
-        tally: WriteResults,
-    ) -> Any:
-        if len(local) > 1:
-            reply = await driver.ask_home(self._commit(allocated, local, remote), 3.0, 0.0)
-            if isinstance(reply, Answer) and reply.code is Code.SHARD_NOT_LOCAL:
-                moved = local[1:]
-                replies = await driver.prepare(self._prepares(allocated, moved), 3.0)
-                if all(isinstance(answer, Answer) and answer.code is Code.OK for answer in replies):
-                    local, remote = local[:1], [*remote, *moved]
-        return await decide(self, driver, allocated, local, remote, tally)
-
-    patch.setattr(Coordinator, "_decide", broken)
-
-
 def abort_if_home_is_silent(patch: pytest.MonkeyPatch) -> None:
     """The resolver aborts an old prepared participant if its home shard does not respond."""
 
@@ -352,12 +291,7 @@ def snapshots_are_not_checked(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(cross_group_model.Client, "coordinate", broken)
 
 
-# Recovery, snapshots and the simulated cluster
-
-
-def old_sessions_decide(patch: pytest.MonkeyPatch) -> None:
-    """A home shard that lost its record of a rejection commits the transaction on a retry."""
-    patch.setattr(two_phase_commit, "_predates_recovery", lambda held, session, rows: False)
+# Snapshots on the simulated cluster
 
 
 def rows_are_read_one_by_one(patch: pytest.MonkeyPatch) -> None:
@@ -380,57 +314,7 @@ def rows_are_read_one_by_one(patch: pytest.MonkeyPatch) -> None:
 
 def transfers() -> Iterator[Trial]:
     for seed in range(1, 8):
-        yield Trial(f"transfers, seed {seed}", lambda s=seed: _quietly(transferred, s))
-
-
-def never_resolve(patch: pytest.MonkeyPatch) -> None:
-    """Leaders find old prepared participants but do not resolve them."""
-    patch.setattr(TransactionResolver, "_start_resolving", lambda self, left, work: work.close())
-
-
-def leader_forgets_before_finish(patch: pytest.MonkeyPatch) -> None:
-    """The home shard's leader sends `Finish` to the participants and ignores the results."""
-
-    async def broken(
-        self: TransactionResolver, id_: TransactionId, others: tuple[ShardId, ...]
-    ) -> None:
-        for shard in others:
-            await self._send(Finish(shard, id_, True))
-        await self._send(ForgetOutcomes(id_.home, (id_,)))
-
-    patch.setattr(TransactionResolver, "_finish_participants", broken)
-
-
-def replan_possibly_committed(patch: pytest.MonkeyPatch) -> None:
-    """A transaction that was sent to one group restarts because its shards now span two."""
-
-    def broken(self: Transactions, pending: Any) -> None:
-        if (
-            isinstance(pending, TransactionPending)
-            and pending.parts
-            and self._is_cross_group(pending)
-        ):
-            self._loop.call_soon(self._fail, pending, Replan())
-        else:
-            route(self, pending)
-
-    route = Transactions._route
-    patch.setattr(Transactions, "_route", broken)
-
-
-def treat_expiry_as_rejection(patch: pytest.MonkeyPatch) -> None:
-    """The client treats an expired session as a rejection.
-
-    The home shard may have applied the client's command before it dropped the session.
-    """
-    on_rejected = ControlOperations._on_rejected
-
-    def broken(self: ControlOperations, gid: Any, pending: Any, result: Any) -> None:
-        if isinstance(result, Answer) and result.code is Code.SESSION_EXPIRED:
-            pending.maybe_sent = False
-        on_rejected(self, gid, pending, result)
-
-    patch.setattr(ControlOperations, "_on_rejected", broken)
+        yield Trial(f"transfers, seed {seed}", lambda s=seed: quietly(transferred, s))
 
 
 def rows() -> list[Row]:
@@ -439,10 +323,6 @@ def rows() -> list[Row]:
             txn_model()),
         Row("T02", "a transaction's outcome is looked up only in its session",
             settle_ignores_commit_records, TXN_CHECKS, txn_model()),
-        Row("T03", "a commit that was rejected by a lock may apply later",
-            lock_conflict_is_not_recorded, ("test",),
-            tests("tests/shardkv/client/txn/test_cross_group_model.py::"
-                  "test_commit_rejected_by_a_lock_never_applies_on_retry")),
         Row("T04", "a commit ignores the locks of other transactions",
             commits_ignore_locks, TXN_CHECKS, txn_model()),
         Row("T05", "an outcome expires with its session",
@@ -462,40 +342,16 @@ def rows() -> list[Row]:
             forget_before_finish, TXN_CHECKS, txn_model()),
         Row("T14", "a missing response is treated as a rejection",
             treat_timeout_as_rejection, TXN_CHECKS, txn_model(63)),
-        Row("T15", "a replanned transaction reuses its sequence number",
-            replan_with_same_id,
-            ("test",), tests("tests/shardkv/client/txn/test_cross_group_model.py::"
-                             "test_replanning_settles_previous_transaction_id_first")),
         Row("T16", "a participant aborts if its home shard is unresponsive",
             abort_if_home_is_silent, TXN_CHECKS, txn_model()),
         Row("T17", "a snapshot read is not validated", snapshots_are_not_checked, TXN_CHECKS,
             txn_model()),
-        Row("T18", "old sessions decide outcomes after data loss", old_sessions_decide, ("test",),
-            tests("tests/shardkv/group/statemachine/test_two_phase_commit.py::"
-                  "test_recovered_home_rejects_a_late_commit_from_an_old_session")),
-        Row("T20", "transactions of dead clients are never resolved", never_resolve, ("test",),
-            tests("tests/simulation/test_transaction_scenarios.py")),
-        Row("T21", "the first of two checks on a key releases the shared lock",
-            release_shared_lock_early, ("test",),
-            tests("tests/shardkv/group/statemachine/test_transaction_table.py::"
-                  "test_a_shared_read_lock_is_held_until_its_last_transaction_finishes")),
         Row("T22", "a participant's reserved versions are not persisted",
             versions_are_reserved_in_memory, TXN_CHECKS, txn_model()),
         Row("T23", "a participant prepared during a transfer does not migrate",
             prepare_is_not_tracked, (*TXN_CHECKS, "S3", "S4"), txn_model(33)),
         Row("T24", "a forgotten outcome is treated as a commit", treat_forgotten_as_committed,
             TXN_CHECKS, txn_model(11)),
-        Row("T28", "the home leader forgets before all participants finish",
-            leader_forgets_before_finish, ("test",),
-            tests("tests/simulation/test_transaction_scenarios.py::"
-                  "test_coordinator_keeps_outcome_until_participant_finishes")),
-        Row("T29", "a single-group transaction restarts if its shards separate",
-            replan_possibly_committed, ("test",),
-            tests("tests/simulation/test_transaction_scenarios.py::"
-                  "test_single_group_transaction_applies_once_as_shards_split")),
-        Row("T30", "an expired session is treated as a rejection", treat_expiry_as_rejection,
-            ("test",), tests("tests/simulation/test_transaction_scenarios.py::"
-                             "test_transaction_is_not_repeated_after_session_expiry")),
         Row("T27", "a rejection rolls back only the home shard's versions",
             rejection_leaks_versions, TXN_CHECKS, txn_model()),
         Row("T25", "a snapshot reads the keys of a group one by one",

@@ -1,4 +1,4 @@
-"""Trials that can detect a mutation: simulation seeds, scripts and named tests.
+"""Trials that can detect a mutation: simulation seeds and scripts.
 
 A trial must fail with the safeguard broken and pass with it intact, so a trial that fails for an
 unrelated reason does not count.
@@ -6,9 +6,10 @@ unrelated reason does not count.
 
 import contextlib
 import io
-import random
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from inspect import isfunction, signature
+from typing import Any
 
 import pytest
 
@@ -37,7 +38,7 @@ class Row:
 
     Args:
         breaks: Removes the safeguard by patching the code.
-        caught_by: The invariants that may be violated first, or "test" for a named test.
+        caught_by: The invariants that may be violated first.
         trials: Yields the trials, which run in order until one fails.
     """
 
@@ -48,16 +49,8 @@ class Row:
     trials: Callable[[], Iterator[Trial]]
 
 
-class TestFailed(AssertionError):
-    """A named test failed."""
-
-    __test__ = False
-
-
 def violated_invariants(error: BaseException) -> tuple[str, ...]:
     """Return the IDs of the invariants that a trial's error reports as violated."""
-    if isinstance(error, TestFailed):
-        return ("test",)
     if isinstance(error, RunFailed):
         return (error.invariant,)
     if isinstance(error, Unhandled) and (invariant := broken_invariant(error)) != DEFAULT_INVARIANT:
@@ -97,17 +90,9 @@ def chaos(guard: consensus.Safeguard) -> Callable[[], Iterator[Trial]]:
 
     def trials() -> Iterator[Trial]:
         for seed in range(guard.first + guard.seeds):
-            yield Trial(f"group, seed {seed}", lambda s=seed: _quietly(live, s, knobs))
+            yield Trial(f"group, seed {seed}", lambda s=seed: quietly(live, s, knobs))
 
     knobs = consensus.knobs(guard)
-    return trials
-
-
-def scripted(script: consensus.Script) -> Callable[[], Iterator[Trial]]:
-    def trials() -> Iterator[Trial]:
-        name = script.scenario.__name__
-        yield Trial(f"script `{name}`", lambda: consensus.run_script(script))
-
     return trials
 
 
@@ -118,7 +103,7 @@ def model(seeds: int = 40) -> Callable[[], Iterator[Trial]]:
         for seed in range(seeds):
             yield Trial(
                 f"migration model, seed {seed}",
-                lambda s=seed: _quietly(migration_model.run, f"card {s}"),
+                lambda s=seed: quietly(migration_model.run, f"card {s}"),
             )
 
     return trials
@@ -131,60 +116,46 @@ def cluster(*faults: str, seeds: int = 10, seconds: float = 6.0) -> Callable[[],
         for seed in range(seeds):
             config = ScenarioConfig(seconds=seconds, faults=faults or None)
             yield Trial(
-                f"cluster, seed {seed}", lambda s=seed, c=config: _quietly(run_cluster, s, c)
+                f"cluster, seed {seed}", lambda s=seed, c=config: quietly(run_cluster, s, c)
             )
 
     return trials
 
 
-def tests(*names: str) -> Callable[[], Iterator[Trial]]:
-    """Return one trial for each pytest node ID."""
-
-    def trials() -> Iterator[Trial]:
-        for name in names:
-            yield Trial(f"`{name}`", lambda n=name: _run_test(n))
-
-    return trials
-
-
-def first_of(*sources: Callable[[], Iterator[Trial]]) -> Callable[[], Iterator[Trial]]:
-    def trials() -> Iterator[Trial]:
-        for source in sources:
-            yield from source()
-
-    return trials
-
-
-def _quietly(action: Callable[..., object], *args: object) -> None:
+def quietly(action: Callable[..., object], *args: object) -> None:
     """Run the action and discard what mutated nodes print to standard error."""
     with contextlib.redirect_stderr(io.StringIO()):
         action(*args)
 
 
-class _FailureRecorder:
-    """A pytest plugin that counts the tests that ran and records the first failure."""
+class SignatureCheckingPatch(pytest.MonkeyPatch):
+    """A `MonkeyPatch` that rejects a replacement function with an incompatible signature.
 
-    def __init__(self) -> None:
-        self.ran = 0
-        self.first = ""
+    Such a replacement would make every trial fail, so the row would prove nothing.
+    """
 
-    def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
-        if report.when == "call":
-            self.ran += 1
-            if report.failed and not self.first:
-                self.first = report.nodeid
+    def setattr(self, target: Any, name: Any, value: Any = ..., raising: bool = True) -> None:
+        original = getattr(target, str(name), None)
+        if isfunction(original) and isfunction(value):
+            parameters = signature(original).parameters.values()
+            required = [p for p in parameters if p.default is p.empty]
+            positional = [p.name for p in required if p.kind is p.POSITIONAL_OR_KEYWORD]
+            keywords = {p.name: None for p in required if p.kind is p.KEYWORD_ONLY}
+            try:
+                signature(value).bind(*positional, **keywords)
+            except TypeError as error:
+                raise LookupError(
+                    f"the signature of {original.__qualname__} has changed"
+                ) from error
+        super().setattr(target, name, value, raising)
 
 
-def _run_test(name: str) -> None:
-    failures = _FailureRecorder()
-    state, out = random.getstate(), io.StringIO()
-    options: Sequence[str] = ("-q", "-x", "-m", "", "-p", "no:cacheprovider", "-p", "no:xdist")
-    # The scorecard has already imported support modules that `conftest.py` asks pytest to rewrite.
-    allow_imported = "-Wignore::pytest.PytestAssertRewriteWarning"
-    with contextlib.redirect_stdout(out), contextlib.redirect_stderr(out):
-        code = pytest.main([name, *options, allow_imported], plugins=[failures])
-    random.setstate(state)
-    if failures.first:
-        raise TestFailed(failures.first)
-    if code != pytest.ExitCode.OK or not failures.ran:
-        raise RuntimeError(f"{name} did not run:\n{out.getvalue()}")
+def failure_with(breaks: consensus.Break, trial: Trial) -> BaseException | None:
+    """Run a trial with a mutation, and return its error if it fails."""
+    with SignatureCheckingPatch.context() as patch:
+        breaks(patch)
+        try:
+            trial.run()
+        except FAILURES as error:
+            return error
+    return None

@@ -430,7 +430,7 @@ def test_on_change_fires_only_for_effective_changes(controller: Controller) -> N
 
 
 def test_configs_do_not_depend_on_the_order_of_groups() -> None:
-    """Scorecard F18: the rows must be byte-identical."""
+    """The rows must be byte-identical."""
     one, other = Controller(), Controller()
 
     for numbers in ((3, 1, 2), (5, 4)):

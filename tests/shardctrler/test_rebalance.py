@@ -129,7 +129,7 @@ def test_multi_group_changes_are_balanced_with_the_fewest_moves(nshards: int) ->
 
 
 def test_the_order_of_the_groups_changes_nothing() -> None:
-    """Scorecard F18. Try all orders, for every state that 5 groups reach within 3 changes. Also try
+    """Try all orders, for every state that 5 groups reach within 3 changes. Also try
     a set, whose order varies between processes for strings and differs from insertion order for
     numbers."""
     for shards, present in reachable(16, 5, 3):

@@ -4,8 +4,8 @@ from functools import partial
 
 import pytest
 
-from tests.scorecard.signals import MUTATIONS, Mutation
 from tests.signals.cases import CASES, MORE_CASES
+from tests.signals.mutations import MUTATIONS, Mutation
 from tests.signals.runner import simulate
 from tests.signals.scenario import generate
 from tests.support.seeds import some

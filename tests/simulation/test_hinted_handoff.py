@@ -1,7 +1,7 @@
 """Tests for hinted handoff while a quorum is unavailable.
 
 Random runs check that every value is accounted for, and scripted scenarios cover rare cases.
-`tests/scorecard/hinted_handoff.py` has the mutations that these tests must detect.
+`tests/scorecard/hinted_handoff.py` has mutations that the random runs must detect.
 """
 
 import asyncio

@@ -438,7 +438,7 @@ def test_keys_of_any_bytes_are_listed_exactly() -> None:
     assert run_scenario(test_body) == sorted(keys)
 
 
-# Safeguard H11
+# Heartbeats of several groups
 
 
 def test_heartbeat_reply_for_one_group_confirms_no_other() -> None:

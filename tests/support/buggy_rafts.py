@@ -1,6 +1,6 @@
 """Buggy Raft implementations, each made by changing one place in `docs/examples/compact_raft.py`.
 
-The IDs match those in tests/scorecard/README.md, which lists the same safeguards for our own Raft.
+The IDs match those of the scorecard (`tests/scorecard/README.md`), which mutates our own Raft.
 IDs that start with `s` are bugs that only a program with `await`s can have.
 """
 

@@ -275,7 +275,7 @@ def test_mass_deletes_wait_for_their_compaction_if_space_is_short(
 
 
 def test_opening_creates_nothing(tmp_path: Path) -> None:
-    """Safeguard G01: opening a missing or empty directory, or a file, fails and creates nothing."""
+    """Opening a missing or empty directory, or a file, fails and creates nothing."""
     with pytest.raises(DataUnusable, match="not initialized"):
         LevelDB.open(tmp_path / "new", trust_log=True)
     assert files(tmp_path) == []
@@ -420,7 +420,7 @@ def image(source: Path, target: Path) -> Path:
 
 
 def test_flushed_rows_survive_without_wal(tmp_path: Path) -> None:
-    """A crash image without any write-ahead log holds every row that was flushed (H04)."""
+    """A crash image without any write-ahead log holds every row that was flushed."""
 
     async def main() -> None:
         disk = LevelDB.create(tmp_path / "db")
@@ -464,7 +464,7 @@ def test_leveldb_info_log_is_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyP
 
 
 def test_untrusted_wal_is_set_aside_on_open(tmp_path: Path) -> None:
-    """Safeguard H04: unflushed writes are gone at the next start, even if the WAL has them."""
+    """Unflushed writes are gone at the next start, even if the WAL has them."""
 
     async def main() -> None:
         path = tmp_path / "db"
@@ -1029,7 +1029,7 @@ class Report:
 
 @pytest.mark.patches
 def test_failed_sync_fails_all_later_operations(tmp_path: Path) -> None:
-    """Safeguard B28: a failed sync is not retried, and no later write is acknowledged."""
+    """A failed sync is not retried, and no later write is acknowledged."""
 
     async def main() -> None:
         report = Report()
@@ -1163,7 +1163,7 @@ def test_with_a_bloom_filter_no_block_is_read_for_an_absent_key(tmp_path: Path, 
 
 
 def test_a_damaged_table_is_found_when_it_is_read(tmp_path: Path) -> None:
-    """Safeguard G03: without checksums a wrong value is read."""
+    """Without checksums a wrong value is read."""
 
     async def main() -> None:
         path = tmp_path / "db"

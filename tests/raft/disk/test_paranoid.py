@@ -86,7 +86,7 @@ async def drop_in_a_block_of_its_own(path: Path) -> tuple[int, int]:
 
 
 def test_bit_flip_does_not_resurrect_dropped_replica(tmp_path: Path) -> None:
-    """Safeguard G02: without its tombstone, the replica would vote as if it had never left."""
+    """Without its tombstone, the replica would vote as if it had never left."""
     path = tmp_path / "n1"
     path.mkdir()
     before, after = asyncio.run(drop_in_a_block_of_its_own(path))

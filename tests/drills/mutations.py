@@ -1,4 +1,4 @@
-"""Scorecard rows for the steps around a disaster, which the recovery drills must catch."""
+"""Mutations of the steps around a disaster, which the recovery drills must catch."""
 
 from typing import Final, NamedTuple
 
@@ -13,12 +13,10 @@ from tests.drills.model import (
     WRONG_DATA,
 )
 from tests.scorecard.edits import Edit
-from tests.scorecard.trials import Row, tests
 
 _CATALOG: Final = "shardkv.cluster.backup.history.catalog"
 _ERRORS: Final = "shardkv.cluster.backup.history.errors"
 _FOLLOWER: Final = "shardkv.cluster.backup.history.follower"
-_TEST: Final = "tests/drills/test_drills.py::test_a_stored_drill_ends_with_the_right_data"
 _CONTINUE_COPIES: Final = Edit(_FOLLOWER, " and s.name.endswith(self._env.tag.hex())", "")
 
 
@@ -68,10 +66,3 @@ MUTATIONS: Final = (
              [_CONTINUE_COPIES,
               Edit(_CATALOG, "in _branches(target, series, names)", "in [names]")]),
 )  # fmt: skip
-
-
-def rows() -> list[Row]:
-    return [
-        Row(one.id, one.what, one.breaks, ("test",), tests(f"{_TEST}[{one.plan}]"))
-        for one in MUTATIONS
-    ]

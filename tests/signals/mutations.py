@@ -1,13 +1,11 @@
-"""Scorecard rows for the health signals, which the signal simulator must catch."""
+"""Mutations of the health signals, which the signal simulator must catch."""
 
 from typing import Final, NamedTuple
 
 from tests.scorecard.edits import Edit
-from tests.scorecard.trials import Row, tests
 from tests.signals.runner import FALSE_ALARM, FALSE_SUCCESS, MISSED_ALARM, UNSAFE_STOP
 
 _HEALTH: Final = "shardkv.diagnosis.health"
-_TEST: Final = "tests/signals/test_signals.py::test_signals_of_a_scripted_cluster_are_true"
 
 
 class Mutation(NamedTuple):
@@ -46,10 +44,3 @@ MUTATIONS: Final = (
              Edit("shardkv.cluster.admin.replica_moves",
                   "    if leader == node:", "    if leader:")),
 )  # fmt: skip
-
-
-def rows() -> list[Row]:
-    return [
-        Row(one.id, one.what, one.breaks, ("test",), tests(f"{_TEST}[{one.case}]"))
-        for one in MUTATIONS
-    ]
