@@ -18,7 +18,7 @@ from labrpc.grpc import options as grpc_options
 from labrpc.sim.loop import GC_THRESHOLDS
 from labrpc.system.support import register_at_fork
 from pytest_shardkv import NO_FAULTS
-from tests.support import case_costs, file_durations, strict, tiers
+from tests.support import case_costs, file_durations, hypothesis_profile, strict, tiers
 from tests.support.partial_results import check_commands_in_process
 from tests.support.platforms import adapt_test_process
 from tests.support.progress import install_progress
@@ -88,6 +88,7 @@ def collect_old_garbage(pytestconfig: pytest.Config) -> None:
 def pytest_addoption(pluginmanager: pytest.PytestPluginManager) -> None:
     pluginmanager.register(strict)
     pluginmanager.register(file_durations)
+    pluginmanager.register(hypothesis_profile)
     pluginmanager.register(case_costs)
     pluginmanager.register(tiers)
 

@@ -1,7 +1,7 @@
 """How many examples a check tries. They are the same in every run."""
 
 import pytest
-from hypothesis import HealthCheck, Phase, given, seed, settings
+from hypothesis import given, seed, settings
 
 RELEASE_FACTOR = 15
 
@@ -11,21 +11,14 @@ efforts = pytest.mark.parametrize(
 
 
 def for_all(strategy, check, examples, name):
-    """Call `check` with generated examples. If it fails, Hypothesis prints a minimal one.
+    """Call `check` with generated examples. If it fails, Hypothesis prints the example.
 
     Args:
         name: The seed. With `derandomize`, all cases of a test would make the same choices.
     """
 
     @seed(name)
-    @settings(
-        max_examples=examples,
-        database=None,
-        phases=[Phase.generate, Phase.shrink],
-        deadline=None,
-        report_multiple_bugs=False,
-        suppress_health_check=[HealthCheck.too_slow],
-    )
+    @settings(max_examples=examples)
     @given(strategy)
     def check_example(example):
         check(example)
