@@ -31,6 +31,7 @@ from shardkv.protocol.files import CHUNK_BYTES, HIDDEN, HIDDEN_END, chunk_key, r
 from shardkv.recipes import file_reader, file_writer
 from shardkv.recipes.file_writer import IN_FLIGHT_MIN, FileWriter, UploadWindow
 from shardkv.store.async_store import AsyncStore
+from tests.support.one_node import in_virtual_time, one_node
 from tests.support.steady_loop import run_steadily
 
 SIZES = (0, 1, 16 * 1024, 16 * 1024 + 1, CHUNK_BYTES - 1, CHUNK_BYTES, 3 * CHUNK_BYTES + 17)
@@ -565,3 +566,23 @@ def test_failed_file_read_can_be_retried(tmp_path: Path, monkeypatch: pytest.Mon
             assert await f.read(5) == OTHER[:5]
 
     run_with_client(tmp_path, scenario)
+
+
+@pytest.mark.parametrize("failing", range(3))
+@in_virtual_time
+async def test_a_read_that_fails_at_any_chunk_keeps_its_position(failing: int) -> None:
+    async with one_node(1) as node:
+        kv = node.kv
+        await put(kv, "f", LONG)
+        async with kv.files.open("f") as file:
+            key = chunk_key(file._head.id, failing)
+            chunk = await kv.get(key)
+            await kv.delete(key)
+            file.seek(7)
+            with pytest.raises(FileDamaged):
+                await file.read()
+            assert file.tell() == 7
+
+            await kv.put(key, chunk)
+            is_intact = await file.read() == LONG[7:]
+            assert is_intact

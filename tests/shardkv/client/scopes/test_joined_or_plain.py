@@ -1,4 +1,4 @@
-"""A sequence of calls does the same inside one transaction as it does plainly."""
+"""A sequence of calls does the same in a transaction, or through a lock, as it does plainly."""
 
 from collections import defaultdict
 from copy import deepcopy
@@ -19,9 +19,12 @@ from tests.support.both_clients import (
     callback,
     done,
     dump,
+    locked,
+    on_both_clients,
     opened,
     run,
     transact,
+    ttl_units,
     without_versions,
     write_file,
 )
@@ -333,6 +336,35 @@ def test_every_read_sees_the_innermost_write_of_a_key(fails):
         sequence += [outer, ("transact", [inner, *reads], fails), *reads]
 
     compare("blocking", sequence)
+
+
+def writes_with_each_option(key):
+    conditions = [None, "absent", "latest"]
+    ttls = [None, KEEP, 2 * TTL_UNIT]
+    steps = [("delete", key, condition) for condition in conditions]
+    for ttl in ttls:
+        steps += [("append", key, "0", ttl), ("add", key, 2, ttl)]
+    for condition, ttl in product(conditions, ttls):
+        put = ("Put", key, condition, "7", ttl)
+        steps += [("put", key, "7", condition, ttl), ("batch", [put])]
+    steps += [("txn", [("Value", key, value)], [("Delete", key, None)]) for value in "12"]
+    return steps
+
+
+@on_both_clients
+async def test_a_lock_passes_on_every_option_of_its_own_writes(kv):
+    async def outcome(writer, write):
+        version = await done(kv.put("k/a", "1", ttl=TTL_UNIT))
+        interpreter = Interpreter(kv, {})
+        interpreter.kv = writer
+        interpreter.note("k/a", version)
+        await interpreter.run([write])
+        value, _, remaining = await done(kv.get_with_ttl("k/a"))
+        return interpreter.log, value, ttl_units(remaining)
+
+    async with locked(kv) as held:
+        for write in writes_with_each_option("k/a"):
+            assert await outcome(held, write) == await outcome(kv, write), write
 
 
 def examples(number):
