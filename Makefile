@@ -1,6 +1,6 @@
 # Requires only git, make, and Python 3.14 or newer with its venv module. Everything is installed into
-# .venv, and nothing outside this directory. `make help` lists the common targets, and `make help-all` lists all.
-# The targets for CI and maintainers are in tools/maintainers.mk.
+# .venv, and nothing outside this directory. `make help` lists the targets.
+# Those for CI and maintainers are in tools/maintainers.mk.
 # Both files must work with the GNU make 3.81 and the BSD tools of macOS.
 
 ifeq ($(OS),Windows_NT)
@@ -27,6 +27,9 @@ TEST_SECONDS_MAX ?= 2400
 DEMO_SECONDS_MAX ?= 3600
 PYTEST_ARGS ?=
 JOBS ?= 2
+# What to install: the checkout itself, or in the release check the path of its wheel.
+PACKAGE := --editable .
+PIP_INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check
 
 # Every pip started from here obeys constraints.txt. Only environment variables reach pip's isolated
 # build environments; newer versions of pip read the second one there. The value is a URL because pip
@@ -36,8 +39,8 @@ HASH := \#
 export PIP_CONSTRAINT := file://$(subst $(SPACE),%20,$(subst $(HASH),%23,$(subst %,%25,$(CURDIR))))/constraints.txt
 export PIP_BUILD_CONSTRAINT := $(PIP_CONSTRAINT)
 
-.PHONY: all build dev install-tools demo dev-cluster stop-cluster docker-build docker-run test slow-tests lint \
-	simulate verify fix fmt docs docs-serve fast bench clean help help-all
+.PHONY: all build dev install-tools demo dev-cluster stop-cluster docker-build docker-run test lint fmt \
+	simulate docs docs-serve bench clean help
 .DEFAULT_GOAL := all
 
 all: $(STAMP)  ## install shardkv into .venv
@@ -59,7 +62,7 @@ $(VENV)/pyvenv.cfg:
 # editable installation; without it, every start with PYTHONDONTWRITEBYTECODE set would compile the sources.
 $(STAMP): pyproject.toml constraints.txt | $(VENV)/pyvenv.cfg
 	@echo "installing shardkv and its dependencies into $(VENV); this takes about 30 seconds"
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[fast,labs]'
+	$(PIP_INSTALL) $(PACKAGE)'[fast,labs]'
 	@$(BIN)/python -m compileall -q raft labrpc shardctrler shardkv
 	@touch $@
 
@@ -67,7 +70,7 @@ dev: $(DEV_STAMP)  ## also install the test and lint tools; `make test` does thi
 
 $(DEV_STAMP): $(STAMP)
 	@echo 'installing the test and lint tools; this takes about a minute'
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[fast,dev]'
+	$(PIP_INSTALL) $(PACKAGE)'[fast,dev]'
 	@touch $@
 
 install-tools: dev  ## alias for `dev`
@@ -100,35 +103,26 @@ docker-run: docker-build  ## start a cluster of three containers; stop it with `
 
 # The tests of a file run on one worker, so that tests of real processes can share a cluster.
 # tests/conftest.py assigns the files. Every worker collects all tests, so each one adds CPU time.
-# Hypothesis's `ci` profile generates the same examples in every run and sets no deadline for them.
-TESTS = $(call INTERRUPT_AFTER,$(TEST_SECONDS_MAX)) $(BIN)/python -m pytest -q --hypothesis-profile=ci
-test: $(DEV_STAMP)  ## run the quick tests (2 to 5 minutes); options: PYTEST_ARGS=tests/raft JOBS=2
-	$(TESTS) -n $(JOBS) --dist loadfile -m quick $(PYTEST_ARGS)
-
-slow-tests: $(DEV_STAMP)  ## run the tests marked `slow`
-	$(TESTS) -n 3 --dist loadfile -m 'slow and not (quick or release or real)' $(PYTEST_ARGS)
+test: $(DEV_STAMP)  ## run the ordinary tests (2 to 5 minutes); options: PYTEST_ARGS=tests/raft JOBS=2
+	$(call INTERRUPT_AFTER,$(TEST_SECONDS_MAX)) $(BIN)/pytest -q -n $(JOBS) --dist loadfile $(PYTEST_ARGS)
 
 lint: $(DEV_STAMP)  ## run ruff, mypy and the import rules without changing any file
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	$(BIN)/mypy --strict
-	$(BIN)/python -m pytest -q tests/test_architecture.py
+	$(BIN)/pytest -q -m '' tests/test_architecture.py
 
 SEEDS ?= 1..200
 
 simulate: $(STAMP)  ## run a simulator campaign; options: SEEDS=1..200 JOBS=2
 	$(BIN)/python -m simulator --seeds $(SEEDS) --jobs $(JOBS)
 
-verify: lint test slow-tests  ## run the checks that every change must pass
-
-fix: $(DEV_STAMP)  ## fix lint errors and format the sources with ruff
+fmt: $(DEV_STAMP)  ## fix lint errors and format the sources with ruff
 	$(BIN)/ruff check --fix .
 	$(BIN)/ruff format .
 
-fmt: fix  ## alias for `fix`
-
 $(VENV)/.docs: $(STAMP)
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[docs]'
+	$(PIP_INSTALL) $(PACKAGE)'[docs]'
 	@touch $@
 
 docs: $(VENV)/.docs  ## build the documentation site into build/docs; a broken link is an error
@@ -137,24 +131,6 @@ docs: $(VENV)/.docs  ## build the documentation site into build/docs; a broken l
 
 docs-serve: docs  ## build the documentation site and serve it at http://127.0.0.1:8000
 	$(BIN)/python -m http.server --bind 127.0.0.1 --directory build/docs 8000
-
-# The same sources with the hot path compiled (`tools/hatch_build.py`, `docs/optimizations.md`). The Python is
-# chosen as for `make`, but it must have its C headers.
-FAST := $(VENV)/fast
-FAST_STAMP := $(FAST)/.installed
-FAST_PYTHON ?= $(PYTHON)
-
-fast: $(FAST_STAMP)  ## compile the hot path for more throughput (needs a C compiler; a few minutes)
-	@echo 'Compiled into $(FAST). Try: $(FAST)/bin/shardkv up --data ./data'
-
-$(FAST)/pyvenv.cfg:
-	@$(CREATE_VENV) --python '$(FAST_PYTHON)' --headers $(FAST)
-
-$(FAST_STAMP): pyproject.toml constraints.txt tools/hatch_build.py $(shell find raft labrpc shardctrler shardkv simulator labs tools/stubs -name '*.py*' -not -name '*.pyc') | $(FAST)/pyvenv.cfg
-	@echo 'compiling into $(FAST); this takes a few minutes'
-	HATCH_BUILD_HOOK_ENABLE_CUSTOM=1 $(FAST)/bin/python -m pip install --quiet --disable-pip-version-check '.[fast,dev]'
-	@echo '$(CURDIR)' > $$($(FAST)/bin/python -c 'import sysconfig; print(sysconfig.get_path("purelib"))')/checkout.pth
-	@touch $@
 
 # Options for `python -m bench`, such as BENCH='--rows p32 --rounds 2'; BENCH=--help lists them.
 # With options, `python -m bench.matrix` is not run.
@@ -173,15 +149,7 @@ clean:  ## remove build artifacts; keeps ./data
 	rm -rf $(VENV) build dist labs-pages *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +
 
-COMMON_TARGETS := all demo dev-cluster stop-cluster docker-run fast test verify simulate docs-serve bench clean
-FORMAT_HELP := awk -F ':.*\#\# ' '{ printf "%-21s %s\n", $$1, $$2 }'
-
-help:  ## list the common targets
-	@for target in $(COMMON_TARGETS); do grep -h "^$$target:.*##" $(MAKEFILE_LIST); done | $(FORMAT_HELP)
-	@echo
-	@echo 'Run `make help-all` to list every target, including those for CI and maintainers.'
-
-help-all:  ## list every target
-	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | $(FORMAT_HELP)
+help:  ## list the targets
+	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | awk -F ':.*## ' '{ printf "%-15s %s\n", $$1, $$2 }'
 
 include tools/maintainers.mk

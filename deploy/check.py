@@ -1,4 +1,4 @@
-"""Validate the files in deploy/ for `make ci-deploy`, or regenerate the plain manifests.
+"""Validate the files in deploy/ for `.ci/deploy`, or regenerate the plain manifests.
 
     python deploy/check.py            # run all checks
     python deploy/check.py --write    # render deploy/kubernetes/shardkv.yaml from the chart

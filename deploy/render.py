@@ -2,7 +2,7 @@
 
     python deploy/render.py CHART install|upgrade < values.json
 
-The output includes the hooks. `make ci-chart` runs the rendered pods as local processes.
+The output includes the hooks. `make soak SUITES=chart` runs the rendered pods as local processes.
 """
 
 import json

@@ -1,4 +1,4 @@
-"""Pytest hooks that schedule tests across workers (`make test`) and select tests by build type."""
+"""Pytest hooks that prepare each test process, and schedule the test files across workers."""
 
 import atexit
 import gc
@@ -13,12 +13,11 @@ from typing import TYPE_CHECKING
 
 import pytest
 
-import raft.core.raft
 from labrpc.grpc import options as grpc_options
 from labrpc.sim.loop import GC_THRESHOLDS
 from labrpc.system.support import register_at_fork
 from pytest_shardkv import NO_FAULTS
-from tests.support import case_costs, file_durations, hypothesis_profile, strict, tiers
+from tests.support import file_durations, hypothesis_profile, long_tests, strict
 from tests.support.partial_results import check_commands_in_process
 from tests.support.platforms import adapt_test_process
 from tests.support.progress import install_progress
@@ -28,8 +27,10 @@ if TYPE_CHECKING:
     from xdist.workermanage import WorkerController
 
 ROOT = Path(__file__).parents[1]
-LONG = ("tests/simulation/", "tests/labs/")
+SLOW = ("tests/simulation/", "tests/labs/")
 """Directories with slow files. They run first, which leaves short files to balance the end."""
+REAL = ("tests/processes/", "tests/shardkv/http/test_real_node.py")
+"""The tests of real processes."""
 REAL_WORKERS = ("gw0", "gw1")
 NICE = 3
 """The niceness of every other worker, so that it does not make real processes time out."""
@@ -89,8 +90,7 @@ def pytest_addoption(pluginmanager: pytest.PytestPluginManager) -> None:
     pluginmanager.register(strict)
     pluginmanager.register(file_durations)
     pluginmanager.register(hypothesis_profile)
-    pluginmanager.register(case_costs)
-    pluginmanager.register(tiers)
+    pluginmanager.register(long_tests)
 
 
 @pytest.hookimpl(trylast=True)  # The terminal reporter must exist first.
@@ -115,18 +115,12 @@ def pytest_configure(config: pytest.Config) -> None:
     install_progress(config)
 
 
-def lacks_quick_tests(path: Path) -> bool:
-    """Return whether this is a test file that `make test` does not need to import."""
-    if not (path.match("test_*.py") and path.is_relative_to(ROOT)):
-        return False
-    is_slow = path.relative_to(ROOT).as_posix().startswith(tiers.REAL)
-    return not tiers.may_have_quick_tests(path.read_text(encoding="utf-8"), is_slow=is_slow)
-
-
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    if config.getoption("markexpr") == "quick" and lacks_quick_tests(collection_path):
-        return True
-    return None
+    """Spare `make test` the import of the files that are `long` as a whole."""
+    if config.getoption("markexpr") != "not long" or not collection_path.match("test_*.py"):
+        return None
+    source = collection_path.read_text(encoding="utf-8")
+    return True if long_tests.LONG_MODULE.search(source) else None
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -149,23 +143,9 @@ def pytest_collection(session: pytest.Session) -> None:
 
 @pytest.hookimpl(tryfirst=True)  # The markers must be set before `-m` selects tests.
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Mark the tests of real processes `retryable` and `slow`.
-
-    Choose the cases of `make test` and of the gate.
-
-    On the compiled build (`make fast`), skip tests that patch the product: compiled modules call
-    each other directly and ignore the patch.
-    """
     for item in items:
-        if item.nodeid.startswith(tiers.REAL):
+        if item.nodeid.startswith(REAL):
             item.add_marker("retryable")
-            item.add_marker("slow")
-    tiers.mark_cases(items, case_costs.read_costs())
-    if str(raft.core.raft.__file__).endswith(".py"):
-        return
-    for item in items:
-        if "monkeypatch" in getattr(item, "fixturenames", ()) or item.get_closest_marker("patches"):
-            item.add_marker(pytest.mark.skip(reason=strict.CANNOT_PATCH))
 
 
 @pytest.hookimpl(tryfirst=True)  # A worker must not have sent the report yet.
@@ -191,15 +171,15 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log: object) -> "LoadFile
     class Lanes(LoadFileScheduling):
         def _assign_work_unit(self, node: "WorkerController") -> None:
             first = node is self.nodes[0]
-            own = [file for file in self.workqueue if file.startswith(tiers.REAL) == first]
-            long = [file for file in own if file.startswith(LONG)]
-            for file in (long or own)[:1]:
+            own = [file for file in self.workqueue if file.startswith(REAL) == first]
+            slow = [file for file in own if file.startswith(SLOW)]
+            for file in (slow or own)[:1]:
                 self.workqueue.move_to_end(file, last=False)
             super()._assign_work_unit(node)
 
         def _reschedule(self, node: "WorkerController") -> None:
             may_take_any = node.gateway.id in REAL_WORKERS
-            if may_take_any or any(not file.startswith(tiers.REAL) for file in self.workqueue):
+            if may_take_any or any(not file.startswith(REAL) for file in self.workqueue):
                 super()._reschedule(node)
             elif not node.shutting_down:
                 node.shutdown()

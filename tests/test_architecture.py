@@ -319,7 +319,7 @@ def nondeterminism(source: str, path: str) -> list[str]:
     return found
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_imports_respect_package_layers() -> None:
     """This also checks that each library is imported only where it is allowed."""
     found = [b for path in SOURCES for b in forbidden_imports((ROOT / path).read_text(), path)]
@@ -327,7 +327,7 @@ def test_imports_respect_package_layers() -> None:
     assert found == []
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_packages_import_only_from_lower_layers() -> None:
     """Each subpackage of `shardkv/` can be read without the layers above it."""
     packages = [path for path in SOURCES if path.startswith("shardkv/")]
@@ -367,7 +367,7 @@ def import_closure(*files: str) -> set[str]:
     return found
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_client_needs_nothing_of_the_server() -> None:
     """The distribution in `client/` contains only the client, and depends on four libraries."""
     files = import_closure("shardkv/__init__.py")
@@ -415,7 +415,7 @@ def boundary_violations(source: str, path: str) -> list[str]:
     ]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_features_import_only_the_client_and_servers_only_its_engine() -> None:
     texts = {path: (ROOT / path).read_text() for path in sources("shardkv")}
 
@@ -507,7 +507,7 @@ def docstring_lines(node: ast.FunctionDef | ast.AsyncFunctionDef) -> int:
     return (first.end_lineno or 0) - first.lineno + 1 if has_docstring else 0
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_no_product_function_exceeds_the_length_limit() -> None:
     product = sources(*(package for package in MAY_IMPORT if package not in {"simulator", "labs"}))
 
@@ -524,7 +524,7 @@ def test_function_one_line_over_the_limit_is_detected() -> None:
     assert long_functions(f"{head}{body}    b = 1\n") == {"f"}
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_simulated_code_uses_injected_clock_and_rng() -> None:
     simulated = [path for path in SOURCES if not matches(path, NOT_SIMULATED)]
     found = [b for path in simulated for b in nondeterminism((ROOT / path).read_text(), path)]
@@ -538,7 +538,7 @@ def run_time_imports(source: str, path: str) -> set[str]:
     return {name for name, line in imports(source, path) if line not in type_only}
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_there_are_no_import_cycles() -> None:
     """Each module can be loaded after those it imports."""
     modules = {
@@ -571,7 +571,7 @@ def test_type_checking_imports_are_not_runtime_imports() -> None:
     assert run_time_imports(source, "raft/types.py") == {"raft.core"}
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_only_the_configuration_reads_the_environment() -> None:
     """The exceptions are process start-up, a gRPC option that must be set before gRPC is imported,
     and the test harnesses."""

@@ -75,7 +75,7 @@ def test_the_file_has_only_exact_pins_and_no_urls() -> None:
     assert "://" not in CONSTRAINTS
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_pip_in_a_recipe_refuses_a_version_other_than_the_pinned_one(tmp_path: Path) -> None:
     checkout = tmp_path / "a checkout #1 100%"
     (checkout / "tools").mkdir(parents=True)

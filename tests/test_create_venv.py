@@ -84,7 +84,7 @@ def test_noise_does_not_change_the_winner(rounds: list[list[float]], expected: i
     assert fastest(rounds) == expected
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_faster_interpreter_wins_although_it_is_found_later(tmp_path: Path) -> None:
     slow = script(tmp_path / "slow", "while read line; do echo 60; done")
 
@@ -94,7 +94,7 @@ def test_the_faster_interpreter_wins_although_it_is_found_later(tmp_path: Path) 
     assert "fastest of 2" in reason
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.skipif(shutil.which("g++") is None, reason="g++ is not installed")
 def test_the_compiler_is_asked_for_the_leveldb_headers(tmp_path: Path) -> None:
     newer = python("a", 15, compiler=f"g++ -nostdinc -I '{tmp_path}'")
@@ -108,7 +108,7 @@ def test_the_compiler_is_asked_for_the_leveldb_headers(tmp_path: Path) -> None:
     assert newer.problem() is None
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_missing_build_tools_are_reported_before_anything_is_created(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -138,7 +138,7 @@ def test_windows_is_told_to_use_wsl(tmp_path: Path, monkeypatch: pytest.MonkeyPa
         create_venv.main([str(tmp_path / "venv")])
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_discovery_skips_broken_commands_and_duplicates(tmp_path: Path) -> None:
     script(tmp_path / "a/python3", "exit 127")
     script(tmp_path / "a/python3.12", "echo not Python")
@@ -176,7 +176,7 @@ def make(*arguments: str) -> str:
     return subprocess.check_output(["make", *arguments], cwd=ROOT, env=environment, text=True)
 
 
-@pytest.mark.release
+@pytest.mark.long
 def test_make_creates_the_environment_once_with_the_requested_interpreter(tmp_path: Path) -> None:
     arguments = (f"VENV={tmp_path}", f"PYTHON={sys.executable}", f"{tmp_path}/pyvenv.cfg")
 

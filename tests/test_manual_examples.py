@@ -11,6 +11,8 @@ from simulator.applications.simulation import Simulation
 from tests.support.app_examples import failing_seeds
 from tests.support.processes import ROOT
 
+pytestmark = pytest.mark.long
+
 PAGES = {
     page.name: page.read_text()
     for page in [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
@@ -63,7 +65,6 @@ def check_under_faults(function, seeds):
     assert [(seed, outcome.failure) for seed, outcome in failing_seeds(test, seeds)] == []
 
 
-@pytest.mark.release
 @pytest.mark.parametrize("name", PROGRAMS)
 def test_a_program_works_and_survives_faults(name, monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)  # Some programs write files.
@@ -71,7 +72,6 @@ def test_a_program_works_and_survives_faults(name, monkeypatch, tmp_path):
     check_under_faults(lambda _: exec(PROGRAMS[name], {"__name__": __name__}), range(10))
 
 
-@pytest.mark.slow
 def test_the_check_finds_a_counter_that_gets_its_ttl_in_a_second_call():
     def count(kv):
         if kv.add("calls", ttl=shardkv.KEEP) == 1:
@@ -81,7 +81,6 @@ def test_the_check_finds_a_counter_that_gets_its_ttl_in_a_second_call():
         check_under_faults(count, range(20))
 
 
-@pytest.mark.release
 @pytest.mark.parametrize("call", sorted(INLINE))
 def test_an_inline_call_works_and_survives_faults(call):
     def process(kv):

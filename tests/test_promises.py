@@ -4,7 +4,6 @@ These tests do not depend on the wording of a page. `tests/processes/test_readme
 `tests/processes/test_documented_procedures.py` run the documented commands.
 """
 
-import json
 import re
 import tomllib
 from pathlib import Path
@@ -51,14 +50,13 @@ def numbers(text: str) -> list[str]:
 
 def test_the_readme_has_the_limits_versions_and_license_of_the_code() -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-    versions = re.findall(r"version=(3\.\d+)", (ROOT / ".ci" / "other-binding").read_text())
+    versions = re.findall(r"version=(3\.\d+)", (ROOT / ".ci" / "bindings").read_text())
     sizes = [f"{limits.KEY_BYTES_MAX:,}", f"{limits.VALUE_BYTES_MAX // limits.MIB} MiB"]
 
     assert project["requires-python"] == f">={versions[0]}"
     assert (ROOT / ".python-version").read_text() == f"{versions[0]}\n"
     for path in ("pyproject.toml", "client/pyproject.toml"):
         assert re.findall(r"Python :: (3\.\d+)", (ROOT / path).read_text()) == versions
-    assert f"python: {json.dumps(versions)}" in (ROOT / ".github/workflows/dist.yml").read_text()
     assert "{}.{}".format(*create_venv.NEWEST_TESTED) == versions[-1]
     assert {*sizes, *versions} <= set(numbers(README))
     assert "MIT" in README and (ROOT / "LICENSE").read_text().startswith("MIT License")
@@ -139,20 +137,12 @@ def test_the_demo_has_six_nodes() -> None:
 
 def test_make_installs_only_into_the_venv() -> None:
     """Every `pip` in the Makefile belongs to the venv, and every `npm` installs locally."""
-    installs = [
-        line.strip()
-        for line in makefile_text().splitlines()
-        if re.search(r"\b(pip|npm) (install|ci)\b", line) and "##" not in line
-    ]
+    lines = [line.strip() for line in makefile_text().splitlines() if "##" not in line]
+    installs = [line for line in lines if re.search(r"\b(pip|npm) (install|ci)\b", line)]
 
-    assert len(installs) >= 4, "they are found"
-    assert "\nFAST := $(VENV)/fast\n" in makefile_text()
+    assert len(installs) >= 3, "they are found"
     for line in installs:
-        command = re.sub(r"^[A-Z_]+=\S+ ", "", line)
-        inside = command.startswith(
-            ("$(BIN)/python -m pip", "$(FAST)/bin/python -m pip", "$(VENV)/")
-        )
-        assert inside or "--prefix $(VENV)/" in line or line.startswith("cd web &&"), line
+        assert re.search(r"\$\((BIN|VENV)\)\S*/python -m pip install|^cd web &&", line), line
 
 
 def headings(page: Path) -> set[str]:

@@ -14,8 +14,7 @@ ROOT = Path(__file__).parents[1]
 MISSING_COMMIT = "1" * 40
 
 
-@pytest.mark.slow
-@pytest.mark.smoke("0.1.0")
+@pytest.mark.long_except("0.1.0")
 @pytest.mark.parametrize("version", RELEASES)
 def test_a_release_is_the_full_hash_of_a_commit_with_that_version(
     version: str, tmp_path: Path

@@ -13,7 +13,7 @@ from tests.support.makefiles import ROOT
 from tests.support.platforms import needs_linux
 from tests.support.processes import SOON, wait_for
 
-pytestmark = [pytest.mark.slow, pytest.mark.timing]
+pytestmark = [pytest.mark.long, pytest.mark.timing]
 
 TOOL = [sys.executable, "-m", "tools.run_paused"]
 SAMPLE_TESTS = """

@@ -29,7 +29,7 @@ def imported_test_modules(source: str) -> set[str]:
     return {name for path in paths for name in path.split(".") if name.startswith("test_")}
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_no_file_imports_from_a_test_file() -> None:
     found = {}
     for file in (ROOT / "tests").rglob("*.py"):

@@ -10,7 +10,7 @@ import pytest
 from tests.support import strict
 from tests.support.makefiles import ROOT
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 HEADER = """
 import asyncio, os, subprocess, time
@@ -135,7 +135,7 @@ def test_a_manual_retry_follows_the_same_rules(tmp_path, statement, again) -> No
     [
         ("pytest.skip('a program is missing')", True, 1),
         ("pytest.xfail('a known bug')", True, 1),
-        (f"pytest.skip({strict.CANNOT_PATCH!r})", True, 0),
+        (f"pytest.skip({strict.NO_SUCH_FILE!r})", True, 0),
         ("pytest.skip('a program is missing')", False, 0),
     ],
 )

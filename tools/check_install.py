@@ -2,7 +2,7 @@
 
 The other suites test the checkout with pinned dependencies. This one tests the wheel with the
 newest dependencies, as an ordinary user without a compiler. A new release of a library can
-therefore make it fail on an unchanged commit. Run it with `make ci-install`.
+therefore make it fail on an unchanged commit. Run it with `.ci/install`.
 """
 
 import argparse

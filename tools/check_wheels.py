@@ -1,7 +1,7 @@
 """Check that every dependency has a wheel on each platform that should need no compiler.
 
 uv resolves the dependencies for each platform, so this needs the package index but installs
-nothing. Run it with `make ci-install`.
+nothing. Run it with `.ci/install`.
 """
 
 import sys

@@ -1,6 +1,7 @@
 #!/bin/sh
-# The script behind `make ci-web`. It checks types, runs the unit and browser tests, and verifies that the
-# committed assets match a fresh build and are in the wheel. Later sections run even if an earlier one fails.
+# Checks types, runs the unit tests and the tests in Chromium, and verifies that the committed assets match a
+# fresh build and are in the wheel. Later sections run even if an earlier one fails.
+# `web/ci.sh firefox` repeats the everyday jobs in Firefox instead.
 cd "$(dirname "$0")" || exit 2
 python=$(cd .. && pwd)/.venv/bin/python
 failed=""
@@ -33,7 +34,6 @@ tools() {
         command -v "$tool" >/dev/null || { echo "$tool is missing: install Node.js 26 or newer, and OpenSSL 3" >&2; return 1; }
     done
     needs chromium CHROMIUM chromium chromium-browser google-chrome || return 1
-    needs firefox-esr FIREFOX firefox-esr firefox || return 1
     # This fails on an older Node.js, because .npmrc enforces "engines" in package.json.
     npm ci --no-fund --no-audit --loglevel=error
 }
@@ -83,6 +83,11 @@ PYTHON
 
 section tools tools
 [ -z "$failed" ] || exit 1
+if [ "${1:-}" = firefox ]; then
+    needs firefox-esr FIREFOX firefox-esr firefox || exit 1
+    exec env E2E_BROWSER=firefox npx vitest run --config e2e/vitest.config.ts \
+        actions delete editor login permissions places records tabs usage
+fi
 section lock lock
 section types npm run --silent check
 section unit npx vitest run
@@ -90,9 +95,6 @@ section built built
 section size size
 section wheel wheel
 section chromium env E2E_BROWSER=chromium npx vitest run --config e2e/vitest.config.ts
-# Firefox repeats the everyday jobs.
-section firefox env E2E_BROWSER=firefox npx vitest run --config e2e/vitest.config.ts \
-    actions delete editor login permissions places records tabs usage
 section partition npm run --silent e2e:partition
 
 [ -z "$failed" ] || { echo "web failed:$failed"; exit 1; }

@@ -12,7 +12,7 @@ concurrency:
   group: nightly-${{ github.ref }}
 
 jobs:
-  # The nightly suites include this one. It uses no pins, so a new release of a library can break it; a
+  # The soak includes this suite. It uses no pins, so a new release of a library can break it; a
   # separate job shows that within minutes.
   install:
     strategy:
@@ -22,33 +22,33 @@ jobs:
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 30
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
-      - uses: actions/setup-python@v6
+      - uses: actions/setup-python@v7
         with:
           python-version: "3.14"
-      - run: make ci-install PYTHON=python3.14
+      - run: .ci/install
 
   suites:
     strategy:
       fail-fast: false
       matrix:
-        mode: [release, nightly]
+        mode: [release, soak]
     runs-on: ubuntu-24.04
     timeout-minutes: 360
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with:
           fetch-depth: 0  # The upgrade tests run earlier releases from the history.
           persist-credentials: false
-      - uses: actions/setup-python@v6
+      - uses: actions/setup-python@v7
         with:
-          # .ci/pythons tests the version that .venv does not use.
+          # .ci/bindings tests the version that .venv does not use.
           python-version: |
             3.15
             3.14
-      - uses: actions/setup-node@v5
+      - uses: actions/setup-node@v7
         with:
           node-version: 26
       - name: Install MinIO and actionlint
@@ -61,6 +61,3 @@ jobs:
         run: >-
           sudo env PATH="$PATH" PYTHON=python3.14 CHROMIUM="$(command -v google-chrome)"
           .ci/run ${{ matrix.mode }}
-      - name: Run new simulator seeds
-        if: ${{ !cancelled() && matrix.mode == 'nightly' }}
-        run: sudo env PATH="$PATH" make fresh-sim SIM_SECONDS=600

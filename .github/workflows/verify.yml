@@ -18,41 +18,48 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 30
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with:
           fetch-depth: 0  # The upgrade tests run earlier releases from the history.
           persist-credentials: false
-      - uses: actions/setup-python@v6
+      - uses: actions/setup-python@v7
         with:
           python-version: "3.14"
+      - uses: actions/setup-node@v7
+        with:
+          node-version: 26
+      - name: Install MinIO
+        run: |
+          "$CONDA/bin/conda" create --yes --prefix "$RUNNER_TEMP/tools" --override-channels --channel conda-forge minio-server
+          echo "$RUNNER_TEMP/tools/bin" >> "$GITHUB_PATH"
       - run: sudo env PATH="$PATH" PYTHON=python3.14 .ci/run
 
   newest-python:
     runs-on: ubuntu-24.04
-    timeout-minutes: 60
+    timeout-minutes: 20
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with:
           fetch-depth: 0  # The upgrade tests run earlier releases from the history.
           persist-credentials: false
-      - uses: actions/setup-python@v6
+      - uses: actions/setup-python@v7
         with:
           python-version: "3.15"
           cache: pip
           cache-dependency-path: constraints.txt
       - name: Install Redis, which the gateway is compared with, and LevelDB's headers for plyvel
         run: sudo apt-get update && sudo apt-get install --yes --no-install-recommends redis-server libleveldb-dev
-      - run: make verify PYTHON=python3.15
+      - run: make lint test PYTHON=python3.15
 
   macos:
     runs-on: macos-15
     timeout-minutes: 45
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with:
           fetch-depth: 0  # The upgrade tests run earlier releases from the history.
           persist-credentials: false
-      - uses: actions/setup-python@v6
+      - uses: actions/setup-python@v7
         with:
           python-version: "3.14"
       - run: make PYTHON=python3.14
@@ -71,10 +78,10 @@ jobs:
     env:
       MSYS_NO_PATHCONV: "1"  # Git Bash would turn the paths for WSL into Windows paths.
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
-      - uses: actions/setup-python@v6
+      - uses: actions/setup-python@v7
         with:
           python-version: "3.14"
       - name: Install each package, and check it without a cluster

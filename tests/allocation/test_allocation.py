@@ -44,8 +44,7 @@ SCRIPTS = {
 }
 
 
-@pytest.mark.smoke("the newcomer dies")
-@pytest.mark.slow
+@pytest.mark.long_except("the newcomer dies")
 @pytest.mark.parametrize("name", SCRIPTS)
 def test_a_scripted_cluster_recovers_without_harm(name: str) -> None:
     result = simulate(SCRIPTS[name])
@@ -53,7 +52,7 @@ def test_a_scripted_cluster_recovers_without_harm(name: str) -> None:
     assert result.violation is None, result.report()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("seed", [1, 7])
 def test_a_generated_cluster_recovers_without_harm(seed: int) -> None:
     result = simulate(generate(seed))
@@ -68,7 +67,7 @@ def test_a_stored_cluster_recovers_without_harm(path: Path) -> None:
     assert result.violation is None, result.report(plan=path)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("mutation", MUTATIONS, ids=lambda mutation: mutation.id)
 def test_a_stored_cluster_still_detects_its_mutation(
     mutation: Mutation, monkeypatch: pytest.MonkeyPatch

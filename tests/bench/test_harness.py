@@ -66,7 +66,7 @@ def test_a_wrong_etcd_path_is_rejected(tmp_path: Path, capsys: pytest.CaptureFix
     assert "is not an executable; check --etcd" in capsys.readouterr().err
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @needs_linux("/proc")
 def test_the_quota_row_is_skipped_without_cgroups(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capsys: pytest.CaptureFixture[str]
@@ -80,7 +80,7 @@ def test_the_quota_row_is_skipped_without_cgroups(
     assert "skipping p16-quota: " in capsys.readouterr().err
 
 
-@pytest.mark.release
+@pytest.mark.long
 @pytest.mark.usefixtures("ports")
 @pytest.mark.parametrize("store", [Shardkv, pytest.param(Etcd, marks=needs("etcd"))])
 def test_no_write_is_faster_than_a_delayed_round_trip(store: type[Shardkv | Etcd]) -> None:
@@ -95,7 +95,7 @@ def test_no_write_is_faster_than_a_delayed_round_trip(store: type[Shardkv | Etcd
     assert figures.errors == 0 and figures.p50_ms >= 50
 
 
-@pytest.mark.release
+@pytest.mark.long
 @pytest.mark.usefixtures("ports")
 def test_without_direct_connections_a_node_has_only_its_fixed_ports() -> None:
     with Shardkv.started(Build.of(BUILD_VENV), network=ROWS["p32-indirect"].network) as running:
@@ -111,7 +111,7 @@ def test_a_directory_that_is_not_a_virtualenv_is_rejected(
     assert "is not a virtualenv" in capsys.readouterr().err
 
 
-@pytest.mark.release
+@pytest.mark.long
 @pytest.mark.usefixtures("ports")
 def test_a_short_run_writes_results_without_publishing_them(tmp_path: Path) -> None:
     published = report.published()
@@ -133,7 +133,7 @@ def test_a_short_run_writes_results_without_publishing_them(tmp_path: Path) -> N
     assert report.published() == published
 
 
-@pytest.mark.release
+@pytest.mark.long
 @pytest.mark.usefixtures("ports")
 @pytest.mark.parametrize("store", [Shardkv, pytest.param(Etcd, marks=needs("etcd"))])
 @pytest.mark.parametrize("row", ["grpc32", pytest.param("http32", marks=needs("wrk"))])
@@ -147,7 +147,7 @@ def test_a_get_counts_only_if_it_returns_the_value(store: type[Shardkv | Etcd], 
     assert empty.errors > 0 and filled.operations > 0
 
 
-@pytest.mark.release
+@pytest.mark.long
 @pytest.mark.usefixtures("ports")
 def test_a_blocking_get_of_a_missing_key_is_an_error() -> None:
     with (
@@ -159,7 +159,7 @@ def test_a_blocking_get_of_a_missing_key_is_an_error() -> None:
     assert figures.operations == 0 and figures.errors > 0
 
 
-@pytest.mark.release
+@pytest.mark.long
 @pytest.mark.usefixtures("ports")
 @pytest.mark.parametrize("store", [Shardkv, pytest.param(Etcd, marks=needs("etcd"))])
 def test_a_rejected_grpc_put_is_an_error(
@@ -173,7 +173,7 @@ def test_a_rejected_grpc_put_is_an_error(
     assert figures.operations == 0 and figures.errors > 0
 
 
-@pytest.mark.release
+@pytest.mark.long
 @pytest.mark.usefixtures("ports")
 @needs("wrk", "openssl")
 @pytest.mark.parametrize("store", [Shardkv, pytest.param(Etcd, marks=needs("etcd"))])
@@ -191,7 +191,7 @@ def test_the_protected_clusters_user_may_write_only_its_prefix(
     assert inside.operations > 0 and outside.errors > 0
 
 
-@pytest.mark.release
+@pytest.mark.long
 @pytest.mark.usefixtures("ports")
 @pytest.mark.skipif(not network.is_supported(), reason=f"needs {network.REQUIREMENTS}")
 def test_the_election_scenarios_run_in_different_networks_one_after_the_other(

@@ -19,7 +19,7 @@ from bench.large_data.experiment import STEPS, STEPS_WITH_WRITES, Experiment
 from tests.support.platforms import needs_linux
 from tests.support.ports import free_base_port
 
-pytestmark = [pytest.mark.release, pytest.mark.retryable, pytest.mark.timing, needs_linux("/proc")]
+pytestmark = [pytest.mark.long, pytest.mark.retryable, pytest.mark.timing, needs_linux("/proc")]
 
 SMALL = [
     "--megabytes", "2", "--passes", "1", "--write-rate", "0.05", "--down-seconds", "0.1",
@@ -75,7 +75,6 @@ def test_a_failed_step_is_recorded_and_the_later_steps_still_run(tmp_path, monke
     assert report.published() == published
 
 
-@pytest.mark.gate
 def test_an_interrupt_ends_the_run_and_keeps_the_finished_steps(tmp_path, monkeypatch):
     def interrupt(experiment):
         os.kill(experiment._deployment.loader.pid, signal.SIGTERM)

@@ -21,7 +21,7 @@ from tests.support.ports import free_base_port, free_base_port_with
 TINY = ["--keys=1000", "--rounds=1", "--seconds=0.001"]
 
 
-@pytest.mark.release
+@pytest.mark.long
 @pytest.mark.timeout(300)
 @needs_linux("/proc")
 @pytest.mark.parametrize(

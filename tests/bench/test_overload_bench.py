@@ -43,7 +43,7 @@ def test_a_block_of_ports_is_reserved_until_it_is_released(monkeypatch: pytest.M
         assert again == first
 
 
-@pytest.mark.release
+@pytest.mark.long
 @needs_linux("cgroups")
 def test_a_short_run_with_passwords_writes_results_without_publishing(tmp_path: Path) -> None:
     published, out = report.published(), tmp_path / "found.json"
@@ -61,7 +61,7 @@ def test_a_short_run_with_passwords_writes_results_without_publishing(tmp_path: 
     assert report.published() == published
 
 
-@pytest.mark.release
+@pytest.mark.long
 @needs_linux("cgroups")
 def test_lost_locks_and_leases_failed_probes_and_elections_are_noticed() -> None:
     options = parse(["--python-quota", "1"])
@@ -85,7 +85,7 @@ def test_lost_locks_and_leases_failed_probes_and_elections_are_noticed() -> None
         assert store.terms() > terms
 
 
-@pytest.mark.release
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("store", "http", "grpc"),
     [(Shardkv, "http", "grpc"), pytest.param(Etcd, "etcd-http", "etcd", marks=needs_etcd)],

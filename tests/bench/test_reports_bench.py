@@ -11,7 +11,7 @@ from bench.pages import large_data
 from tests.support.platforms import needs_linux
 from tests.support.ports import free_base_port
 
-pytestmark = [pytest.mark.release, pytest.mark.retryable, needs_linux("/proc")]
+pytestmark = [pytest.mark.long, pytest.mark.retryable, needs_linux("/proc")]
 
 
 def test_a_second_run_reuses_the_data_and_notices_a_wrong_count(

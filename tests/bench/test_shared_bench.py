@@ -10,7 +10,7 @@ from bench.generators.shared_worker import Load, Subject, run_load
 from bench.pages.shared import shared as section
 
 
-@pytest.mark.release
+@pytest.mark.long
 def test_a_small_run_yields_a_complete_section(tmp_path: Path) -> None:
     out = tmp_path / "found.json"
     shared.main(["--keys=10", "--rounds=1", "--seconds=0.01", "--processes=2", f"--out={out}"])

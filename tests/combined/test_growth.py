@@ -17,7 +17,7 @@ from tests.support.processes import Cluster, wait_for
 from tests.support.promotion import follow_procedure, separate_machines
 from tests.support.shared_stores import nodes_under
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(3 * STEP_SECONDS)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(3 * STEP_SECONDS)]
 
 
 def test_a_loaded_shared_store_grows_into_a_cluster(

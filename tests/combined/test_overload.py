@@ -19,7 +19,7 @@ from tests.combined.operations import (
 from tests.restarts.cluster import MUTUAL_TLS, SecureCluster, secure_cluster
 from tests.support.processes import wait_for
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(3 * STEP_SECONDS)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(3 * STEP_SECONDS)]
 
 NODE_CORES: Final = 0.2
 FLOOD_PER_SECOND: Final = 2000

@@ -27,7 +27,7 @@ BACKUP_MIB_PER_SECOND: Final = max(1, RECORDS // 100_000)
 NODES: Final = ("embedded", "n2", "n3", "n4")
 TIMEOUT: Final = 60
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(4 * STEP_SECONDS)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(4 * STEP_SECONDS)]
 
 
 def run(cluster: Cluster, *words: str) -> bytes:

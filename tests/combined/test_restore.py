@@ -26,7 +26,7 @@ from tests.combined.operations import (
 from tests.restarts.cluster import MUTUAL_TLS, SecureCluster, secure_cluster
 from tests.support.processes import PROGRAM, wait_for
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(3 * STEP_SECONDS)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(3 * STEP_SECONDS)]
 
 
 def points(cluster: SecureCluster, history: Path) -> list[str]:

@@ -19,7 +19,7 @@ from tests.support.shared_stores import kill_node
 CUSTOMERS: Final = int(os.environ.get("COMBINED_RECORDS") or 20_000)
 STEP_SECONDS: Final = 120 + CUSTOMERS // 1_000
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(4 * STEP_SECONDS)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(4 * STEP_SECONDS)]
 
 
 def run(*words: object) -> None:

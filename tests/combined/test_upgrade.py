@@ -19,7 +19,7 @@ from tests.restarts.cluster import MUTUAL_TLS, SecureCluster, secure_cluster
 from tests.support.processes import PROGRAM, ROOT
 from tests.support.versions import RELEASES, version_of
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(3 * STEP_SECONDS)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(3 * STEP_SECONDS)]
 
 RECORDS: Final = 200 * MEGABYTES
 

@@ -114,7 +114,6 @@ async def until(condition: Callable[[], object]) -> None:
             await asyncio.sleep(0.001)
 
 
-@pytest.mark.slow
 def test_call_returns_the_response(run_scenario: RunScenario) -> None:
     async def scenario(bench: Bench) -> None:
         there, _ = await bench.start(echoes)

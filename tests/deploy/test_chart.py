@@ -1,4 +1,4 @@
-"""Tests for the Helm chart's pods and hooks, run as processes with TLS. See `make ci-chart`."""
+"""Tests for the Helm chart's pods and hooks, run as processes with TLS. The soak runs them."""
 
 import io
 import json
@@ -22,7 +22,7 @@ from tests.support.processes import ROOT, run_program, wait_for
 from tests.support.restore_commands import packed, unpacking
 from tests.support.versions import RELEASE_0_9, version_of
 
-pytestmark = [pytest.mark.real, pytest.mark.retryable, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.long, pytest.mark.retryable, pytest.mark.timeout(900)]
 
 SURPLUS = ("shardkv-3", "shardkv-4", "shardkv-5")
 STALE_DNS_SECONDS = 5

@@ -19,7 +19,7 @@ from tests.support.containers import DATA, Host, Namespace, require_tools, succe
 from tests.support.processes import ROOT, run_program, wait_for
 from tests.support.restore_commands import packed, unpacking
 
-pytestmark = [pytest.mark.real, pytest.mark.retryable, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.long, pytest.mark.retryable, pytest.mark.timeout(600)]
 
 COMPOSE = ROOT / "deploy" / "compose"
 NODES = ("kv-0", "kv-1", "kv-2")

@@ -1,6 +1,6 @@
 """Tests that the files in deploy/ match the program that they start.
 
-`make ci-deploy` lints these files. These tests catch errors such as a misspelled setting, which
+`.ci/deploy` lints these files. These tests catch errors such as a misspelled setting, which
 would be ignored.
 """
 
@@ -165,7 +165,6 @@ def test_a_shared_network_belongs_to_a_container_that_only_sleeps(name: str) -> 
     assert all("network_mode" in service for service in services.values())
 
 
-@pytest.mark.slow
 def test_the_service_keeps_a_browser_at_one_pod_for_as_long_as_a_login_lasts() -> None:
     (service,) = (
         one["spec"]

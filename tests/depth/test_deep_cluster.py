@@ -1,7 +1,7 @@
 """Runs three real nodes with four levels of LevelDB tables, under a mixed load and faults.
 
-`make depth` runs this. `DEPTH_SECONDS` is the duration of the load after the first fill, but every
-procedure runs at least once. `DEPTH_SEED` determines the operations, though not their timing.
+`DEPTH_SECONDS` is the duration of the load after the first fill, but every procedure runs at least
+once. `DEPTH_SEED` determines the operations, though not their timing.
 """
 
 import os
@@ -28,7 +28,7 @@ SECONDS = float(os.environ.get("DEPTH_SECONDS") or 600)
 SEED = int(os.environ.get("DEPTH_SEED") or 1)
 LEVELS = 4
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(SECONDS + 4 * STEP_SECONDS)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(SECONDS + 4 * STEP_SECONDS)]
 
 
 class TableObserver:
@@ -92,7 +92,7 @@ def run_load_and_procedures(cluster: Cluster, load: MixedLoad, tables: TableObse
 
 
 def test_every_key_matches_the_model_after_a_mixed_load_on_four_levels(cluster: Cluster) -> None:
-    print(f"replay: make depth DEPTH_SEED={SEED} DEPTH_SECONDS={SECONDS:g}")
+    print(f"replay: DEPTH_SEED={SEED} DEPTH_SECONDS={SECONDS:g} pytest -m long tests/depth")
     tables = TableObserver(cluster)
     with shardkv.connect(cluster.endpoints, timeout=STEP_SECONDS) as kv:
         load = MixedLoad(kv, SEED)

@@ -1,4 +1,4 @@
-"""Runs generated recovery drills: `make drills`.
+"""Runs generated recovery drills.
 
 The exit status is 1 if a seed fails, or if a campaign of at least 1000 seeds never reaches one of
 the situations in `probes.py`.

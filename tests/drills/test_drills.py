@@ -9,30 +9,29 @@ import pytest
 from tests.drills.mutations import MUTATIONS, Mutation
 from tests.drills.runner import simulate
 from tests.drills.scenario import Scenario, generate
-from tests.support.seeds import some
 
 PLANS = {path.stem: path for path in sorted(Path(__file__).with_name("plans").glob("*.plan"))}
 QUICK_PLANS = {mutation.plan for mutation in MUTATIONS}
 
-slow = partial(pytest.param, marks=pytest.mark.slow)
+long = partial(pytest.param, marks=pytest.mark.long)
 
 
-@pytest.mark.parametrize("name", [name if name in QUICK_PLANS else slow(name) for name in PLANS])
+@pytest.mark.parametrize("name", [name if name in QUICK_PLANS else long(name) for name in PLANS])
 def test_a_stored_drill_ends_with_the_right_data(name: str) -> None:
     result = simulate(Scenario.from_file(PLANS[name]))
 
     assert result.violation is None, result.report(plan=PLANS[name])
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", some(range(1, 41), quick=10))
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(1, 41))
 def test_a_generated_drill_ends_with_the_right_data(seed: int) -> None:
     result = simulate(generate(seed))
 
     assert result.violation is None, result.report()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("mutation", MUTATIONS, ids=lambda mutation: mutation.id)
 def test_a_mutation_breaks_the_expected_invariant(
     mutation: Mutation, monkeypatch: pytest.MonkeyPatch
@@ -44,7 +43,7 @@ def test_a_mutation_breaks_the_expected_invariant(
     assert result.violation and result.violation.rule == mutation.rule, result.report()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(1, 5))
 def test_a_seed_always_gives_the_same_trace(seed: int) -> None:
     def trace() -> list[str]:  # `export` and `import` print their real speed.

@@ -21,11 +21,11 @@ from tests.file_operations.oracle import Oracle
 from tests.file_operations.program import Program
 from tests.support.processes import ROOT
 
-pytestmark = [pytest.mark.slow, pytest.mark.retryable, pytest.mark.timing]
+pytestmark = [pytest.mark.long, pytest.mark.retryable, pytest.mark.timing]
 
 OWNER: Final = 54321
 CASES: Final = {str(case): case for case in all_cases()}
-GATE_SAMPLE: Final = (
+COMMON: Final = (
     "switch_link-directory-loading-plain",
     "replace_with_other_store-directory-idle-plain",
     "change_owner-data-closed-plain",
@@ -103,14 +103,13 @@ def test_the_cases_cover_every_kind_of_file(shared: SharedOracle) -> None:
         assert set(store.rglob("*")) == known
 
 
-@pytest.mark.parametrize("case", [CASES[name] for name in GATE_SAMPLE], ids=str)
+@pytest.mark.parametrize("case", [CASES[name] for name in COMMON], ids=str)
 def test_common_operations_are_harmless_or_explained(shared: SharedOracle, case: Case) -> None:
     shared.check(case)
 
 
-@pytest.mark.release
 @pytest.mark.parametrize(
-    "case", [case for name, case in CASES.items() if name not in GATE_SAMPLE], ids=str
+    "case", [case for name, case in CASES.items() if name not in COMMON], ids=str
 )
 def test_other_operations_are_harmless_or_explained(shared: SharedOracle, case: Case) -> None:
     shared.check(case)

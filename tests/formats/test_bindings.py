@@ -14,7 +14,7 @@ import pytest
 from tests.support.processes import ROOT, environment
 from tests.support.versions import RELEASES
 
-pytestmark = pytest.mark.real
+pytestmark = pytest.mark.long
 
 NAME_BINDING = "from raft.disk.leveldb_binding import binding; print(binding().name)"
 EXTRACT_RELEASE = """

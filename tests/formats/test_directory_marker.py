@@ -7,8 +7,9 @@ from pathlib import Path
 import pytest
 
 import shardkv
-from tests.support.seeds import some
 from tests.support.versions import RELEASES, version_of
+
+pytestmark = pytest.mark.long
 
 BEFORE_BATCH_FILES = [*RELEASES][: [*RELEASES].index("0.8.0")]
 DOCUMENTS = {b"document/%03d" % number: b"%04d" % number * 1000 for number in range(500)}
@@ -30,8 +31,7 @@ def write_batch_files(store: Path) -> set[Path]:
     pytest.fail(f"a database has no batch file: {files}")
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("release", some(reversed(BEFORE_BATCH_FILES)))
+@pytest.mark.parametrize("release", [*reversed(BEFORE_BATCH_FILES)])
 def test_older_release_refuses_batch_files_and_loses_nothing(
     tmp_path: Path, release: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -85,8 +85,7 @@ def test_every_command_and_message_type_has_a_golden_sample(
     assert set(get_args(union)) - set(sampled) == set()
 
 
-@pytest.mark.slow
-@pytest.mark.smoke("store-1.tar.gz", "store-4.tar.gz", "store-9.tar.gz")
+@pytest.mark.long_except("store-1.tar.gz", "store-4.tar.gz", "store-9.tar.gz")
 @pytest.mark.parametrize("archive", sorted(HERE.glob("store-*.tar.gz")), ids=lambda path: path.name)
 def test_golden_data_directory_opens_and_accepts_writes(archive: Path, tmp_path: Path) -> None:
     """Half of the data is in tables behind a compacted log, and half in the log.
@@ -117,7 +116,7 @@ def test_golden_data_directory_opens_and_accepts_writes(archive: Path, tmp_path:
     asyncio.run(check())
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("archive", sorted(HERE.glob("store-*.tar.gz")), ids=lambda path: path.name)
 def test_golden_data_directory_gets_a_key_directory(archive: Path, tmp_path: Path) -> None:
     with tarfile.open(archive) as tar:
@@ -138,7 +137,6 @@ def test_golden_data_directory_gets_a_key_directory(archive: Path, tmp_path: Pat
     asyncio.run(check())
 
 
-@pytest.mark.slow
 def test_golden_leases_and_raised_versions_are_read(tmp_path: Path) -> None:
     with tarfile.open(HERE / "store-13.tar.gz") as tar:
         tar.extractall(tmp_path)
@@ -155,8 +153,7 @@ def test_golden_leases_and_raised_versions_are_read(tmp_path: Path) -> None:
     asyncio.run(check())
 
 
-@pytest.mark.slow
-@pytest.mark.gate
+@pytest.mark.long
 @pytest.mark.parametrize("archive", ["store-10.tar.gz", "store-12.tar.gz"])
 def test_golden_indexes_are_enforced_and_their_unfinished_work_continues(
     archive: str, tmp_path: Path
@@ -197,8 +194,6 @@ def test_golden_indexes_are_enforced_and_their_unfinished_work_continues(
     asyncio.run(check_both())
 
 
-@pytest.mark.slow
-@pytest.mark.gate
 def test_golden_commits_of_format_9_are_not_applied_again(tmp_path: Path) -> None:
     with tarfile.open(HERE / "store-11.tar.gz") as tar:
         tar.extractall(tmp_path)
@@ -212,8 +207,7 @@ def test_golden_commits_of_format_9_are_not_applied_again(tmp_path: Path) -> Non
     asyncio.run(check())
 
 
-@pytest.mark.slow
-@pytest.mark.gate
+@pytest.mark.long
 def test_golden_misfits_stay_rejected_and_their_index_keeps_its_definitions(tmp_path: Path) -> None:
     with tarfile.open(HERE / "store-12.tar.gz") as tar:
         tar.extractall(tmp_path)

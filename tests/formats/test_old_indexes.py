@@ -11,7 +11,7 @@ import shardkv
 from shardkv import NoIndex, NotIndexable, UniqueViolation
 from tests.support.versions import RELEASE_0_9, version_of
 
-pytestmark = [pytest.mark.slow, pytest.mark.gate]
+pytestmark = pytest.mark.long
 
 PROGRAM = """
 import os, sys

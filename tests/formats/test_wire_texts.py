@@ -302,7 +302,7 @@ def test_the_redis_errors_that_clients_match(monkeypatch: pytest.MonkeyPatch) ->
 # The output of `shardkv up`
 
 
-@pytest.mark.release
+@pytest.mark.long
 def test_the_lines_that_up_prints(tmp_path: Path) -> None:
     """`shardkv demo`, `make dev-cluster`, the benchmarks and users' scripts parse these lines.
     `up` itself reads the URL from the first line that `shardkv redis` prints."""

@@ -185,8 +185,7 @@ def test_stop_cancels_remaining_handlers_and_ends_its_thread(kind):
     assert event_threads() == before
 
 
-@pytest.mark.smoke("10")
-@pytest.mark.slow
+@pytest.mark.long_except("10")
 @pytest.mark.parametrize("answered", [1, 10, 100])
 def test_stop_during_a_flood_of_calls_answers_or_fails_each(answered):
     """An operation that started after the completion queue closed would abort the process."""

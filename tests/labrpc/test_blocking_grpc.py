@@ -40,8 +40,6 @@ async def call(connection: BlockingConnection, body: bytes, method: str = "echo"
     return await asyncio.to_thread(connection.call, method, body, SOON)
 
 
-@pytest.mark.smoke("TLS")
-@pytest.mark.slow
 @pytest.mark.parametrize("has_tls", [False, True], ids=["plaintext", "TLS"])
 def test_bodies_of_all_sizes_pass_flow_control(tmp_path: Path, has_tls: bool) -> None:
     files = Authority(tmp_path).sign("n1", ("n1", "IP:127.0.0.1"))
@@ -62,7 +60,7 @@ def test_bodies_of_all_sizes_pass_flow_control(tmp_path: Path, has_tls: bool) ->
     run(scenario())
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("state", ["idle", "waiting"])
 @pytest.mark.timing
 def test_the_connection_answers_keepalive_pings(
@@ -148,8 +146,6 @@ def test_a_blocked_direct_port_is_tried_again_later(monkeypatch: pytest.MonkeyPa
     run(scenario())
 
 
-@pytest.mark.smoke("blocked-built-in client")
-@pytest.mark.slow
 @pytest.mark.parametrize("is_built_in", [True, False], ids=["built-in client", "grpcio client"])
 @pytest.mark.parametrize("direct_port", ["disabled", "blocked", "known to be blocked"])
 def test_the_probe_stream_frees_its_slot_before_the_connection_needs_it(

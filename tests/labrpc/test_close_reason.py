@@ -50,8 +50,6 @@ async def write_beyond_the_window(stream: Stream, proxy: Wire) -> None:
         await stream.write(bytes(BODY_BYTES_MAX))
 
 
-@pytest.mark.smoke("write_upgrade_marker")
-@pytest.mark.slow
 @pytest.mark.parametrize("write", [write_request, write_upgrade_marker, write_beyond_the_window])
 def test_a_failed_write_does_not_hide_the_servers_reason(
     write: Callable[[Stream, Wire], Awaitable[None]],

@@ -68,7 +68,7 @@ def test_quotas_are_found_on_any_ancestor_in_either_cgroup_version(
         assert quotas.read() == pytest.approx(QuotaUsage(throttled, 0, cores))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_quota_is_shared_while_another_node_runs_under_it(tmp_path: Path) -> None:
     cgroups = {"pod": V2, "pod/a": V2 | {"cpu.max": "75000 100000\n"}, "pod/b": V2}
     (tmp_path / "other").write_text("0::/pod/b")

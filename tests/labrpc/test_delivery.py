@@ -182,7 +182,7 @@ ENDINGS: dict[str, Callable[[Link], object]] = {
 }
 
 
-@pytest.mark.smoke(
+@pytest.mark.long_except(
     "grpcio grpc-RST_STREAM",
     "built-in grpc-truncated reply",
     "built-in grpc-GOAWAY",
@@ -193,7 +193,6 @@ ENDINGS: dict[str, Callable[[Link], object]] = {
     "blocking grpc-client shutdown",
     "blocking direct-wrong peer",
 )
-@pytest.mark.slow
 @pytest.mark.parametrize("ending", ENDINGS)
 @pytest.mark.parametrize("kind", CLIENTS)
 def test_calls_around_the_end_of_a_stream(kind: str, ending: str) -> None:
@@ -244,8 +243,6 @@ def test_a_call_that_times_out_during_the_handshake_is_never_sent(kind: str) -> 
     run(scenario())
 
 
-@pytest.mark.smoke("built-in grpc")
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", CLIENTS)
 def test_the_server_rejects_only_calls_that_it_has_not_started(kind: str) -> None:
     async def scenario() -> None:

@@ -44,7 +44,6 @@ async def echo(body: bytes) -> bytes:
     return body
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "said", [b"", b"\0" * KEY_BYTES, b"\xff" * 4096, b"GET / HTTP/1.1\r\n\r\n"]
 )
@@ -64,7 +63,6 @@ def test_connection_without_a_valid_key_is_dropped(said: bytes) -> None:
     run(scenario())
 
 
-@pytest.mark.slow
 def test_a_tls_peer_that_does_not_read_cannot_keep_its_socket_open(go: Run, tmp_path: Path) -> None:
     files = Authority(tmp_path).sign("n1", [f"IP:{HOST}"])
 
@@ -181,7 +179,7 @@ def speaks_ipv6() -> bool:
         return False
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.skipif(not speaks_ipv6(), reason="this machine has no IPv6")
 @pytest.mark.parametrize("everywhere", ["0.0.0.0:0", "[::]:0"])
 def test_wildcard_bind_accepts_ipv4_and_ipv6(
@@ -370,7 +368,7 @@ def test_server_on_port_0_has_no_fixed_port() -> None:
     run(scenario())
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("step", [1, 2, 4], ids="{} apart".format)
 def test_servers_on_each_others_fixed_ports_start_restart_and_connect_directly(
     base: int, step: int, taken: list[int]

@@ -5,6 +5,8 @@ import sys
 
 import pytest
 
+pytestmark = pytest.mark.long
+
 PROGRAM = """
 import _thread
 native = _thread.start_new_thread
@@ -18,7 +20,6 @@ print(green_threads._original("_thread", "start_new_thread").__module__)
 """
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("patch", ["eventlet.monkey_patch()", "gevent.monkey.patch_all()"])
 def test_patching_is_detected_when_both_libraries_are_imported(patch: str) -> None:
     command = [sys.executable, "-c", PROGRAM.format(patch=patch)]

@@ -103,7 +103,7 @@ async def judged(
             await transport.close()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_each_call_is_authorized_by_the_callers_identity(
     secured: tuple[Tls | None, Tls | None],
 ) -> None:
@@ -127,7 +127,7 @@ def test_each_call_is_authorized_by_the_callers_identity(
     run(scenario())
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_permission_changes_apply_to_waiting_calls(secured: tuple[Tls | None, Tls | None]) -> None:
     async def scenario() -> None:
         waiting: list[bytes] = []

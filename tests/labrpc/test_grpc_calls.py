@@ -36,7 +36,7 @@ Run = Callable[[Coroutine[Any, Any, None]], None]
 
 
 @pytest.fixture(
-    params=["asyncio", "http2", pytest.param("uvloop", marks=pytest.mark.release)],
+    params=["asyncio", "http2", pytest.param("uvloop", marks=pytest.mark.long)],
 )
 def go(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Run:
     """Run a scenario. With `http2`, clients connect without the gRPC library, as after a fork."""
@@ -47,7 +47,6 @@ def go(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Run:
     )
 
 
-@pytest.mark.slow
 def test_many_calls_share_a_connection_and_each_gets_its_own_answer(go: Run) -> None:
     async def scenario() -> None:
         async with server(echo=echo) as peer, Wire(peer.address) as wire, client() as me:
@@ -63,7 +62,6 @@ def test_many_calls_share_a_connection_and_each_gets_its_own_answer(go: Run) -> 
     go(scenario())
 
 
-@pytest.mark.slow
 def test_a_slow_call_delays_no_other(go: Run) -> None:
     async def scenario() -> None:
         gate = Gate()
@@ -79,7 +77,6 @@ def test_a_slow_call_delays_no_other(go: Run) -> None:
     go(scenario())
 
 
-@pytest.mark.slow
 def test_failed_call_releases_its_body_without_gc(go: Run) -> None:
     """Bodies can be megabytes in size, and a node's garbage collector rarely runs."""
 
@@ -99,7 +96,6 @@ def test_failed_call_releases_its_body_without_gc(go: Run) -> None:
     go(scenario())
 
 
-@pytest.mark.slow
 def test_unreachable_error_has_the_os_reason(go: Run) -> None:
     address = closed_port()
 
@@ -116,7 +112,6 @@ def test_unreachable_error_has_the_os_reason(go: Run) -> None:
     assert short_reason("UNAVAILABLE", "Socket closed") == "UNAVAILABLE: Socket closed"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("code", ["RESOURCE_EXHAUSTED", "UNAVAILABLE", "ABORTED"])
 def test_a_refusal_keeps_its_code_and_text(code: str) -> None:
     async def refuse(body: bytes) -> bytes:
@@ -150,8 +145,6 @@ async def _awaits_what_is_cancelled(body: bytes) -> bytes:
     return await future
 
 
-@pytest.mark.smoke("_answers_too_much")
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "handler", [_raises, _answers_text, _answers_too_much, _awaits_what_is_cancelled]
 )
@@ -182,7 +175,6 @@ def test_an_unknown_method_is_refused() -> None:
     run(scenario())
 
 
-@pytest.mark.slow
 def test_a_call_without_an_answer_is_unknown_at_its_deadline(go: Run) -> None:
     """The handler keeps running, so the caller must not conclude that the call had no effect."""
 
@@ -202,7 +194,6 @@ def test_a_call_without_an_answer_is_unknown_at_its_deadline(go: Run) -> None:
     go(scenario())
 
 
-@pytest.mark.slow
 def test_a_closed_port_is_unreachable_at_once(go: Run) -> None:
     async def scenario() -> None:
         async with client() as me:
@@ -267,7 +258,6 @@ def test_without_a_hello_nothing_is_sent() -> None:
     run(scenario())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("direct", [True, False], ids=["directly", "by gRPC"])
 def test_client_disconnect_logs_no_error(direct: bool, caplog: pytest.LogCaptureFixture) -> None:
     async def scenario() -> None:
@@ -281,7 +271,6 @@ def test_client_disconnect_logs_no_error(direct: bool, caplog: pytest.LogCapture
     assert [record for record in caplog.records if record.levelno >= logging.WARNING] == []
 
 
-@pytest.mark.slow
 def test_a_connection_lost_after_sending_is_unknown_at_once(go: Run) -> None:
     async def scenario() -> None:
         gate = Gate()
@@ -318,7 +307,7 @@ def test_calls_queued_behind_a_full_window_are_unreachable() -> None:
     run(scenario())
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_peer_that_comes_back_is_reached_within_two_seconds(go: Run) -> None:
     async def scenario() -> None:
         loop = asyncio.get_running_loop()
@@ -343,7 +332,6 @@ def test_a_peer_that_comes_back_is_reached_within_two_seconds(go: Run) -> None:
     go(scenario())
 
 
-@pytest.mark.slow
 def test_cancelling_a_call_does_not_cancel_its_handler(go: Run) -> None:
     async def scenario() -> None:
         gate = Gate()
@@ -363,7 +351,7 @@ def test_cancelling_a_call_does_not_cancel_its_handler(go: Run) -> None:
     go(scenario())
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_cancelled_calls_leak_nothing() -> None:
     async def scenario() -> None:
         begun = ended = 0
@@ -410,7 +398,6 @@ def test_close_finishes_running_calls_and_rejects_new_ones(go: Run) -> None:
     go(scenario())
 
 
-@pytest.mark.slow
 def test_closing_waits_no_longer_than_its_grace(go: Run) -> None:
     async def scenario() -> None:
         gate = Gate()

@@ -32,7 +32,7 @@ def number(n: int, size: int = 8) -> bytes:
     return n.to_bytes(8, "big").ljust(size, b"\0")
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_frames_arrive_in_the_order_sent(go: Run) -> None:
     async def scenario() -> None:
         got: list[bytes] = []
@@ -126,7 +126,7 @@ def test_lost_connection_is_redialed_and_its_queue_dropped(go: Run) -> None:
     go(scenario())
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_restarted_peer_receives_frames_within_two_seconds(go: Run) -> None:
     async def scenario() -> None:
         loop = asyncio.get_running_loop()
@@ -246,7 +246,6 @@ def test_frames_from_another_cluster_are_dropped(caplog: pytest.LogCaptureFixtur
     assert f"'client' belongs to cluster {'ff' * 16}" in caplog.text
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("here", "there"), [(b"", CLUSTER), (CLUSTER, b"")])
 def test_peer_without_a_cluster_id_yet_logs_no_warning(
     caplog: pytest.LogCaptureFixture, here: bytes, there: bytes
@@ -355,7 +354,7 @@ def test_client_drops_unused_connections_to_dead_peers(
     go(scenario())
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_unused_dead_peer_is_no_longer_dialed(go: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     """Nodes can leave permanently, so a peer that was dialed once must not be dialed forever."""
     monkeypatch.setattr(diagnosis, "CHECK_SECONDS", 0.01)

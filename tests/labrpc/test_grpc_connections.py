@@ -82,7 +82,7 @@ async def raw_tcp(port):
     port.stack.enter_context(socket.create_connection((host, int(number))))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     "leave_idle", [after_a_call, after_a_health_check, without_a_call, raw_tcp]
 )
@@ -103,7 +103,6 @@ def test_idle_connections_leave_the_reserve_free_and_are_reported(leave_idle, ca
     run(scenario())
 
 
-@pytest.mark.slow
 def test_port_without_a_reserve_keeps_room_for_peers():
     async def scenario():
         async with serving(limits=PortLimits(connections_max=8, reserved_connections=0)) as port:
@@ -186,7 +185,6 @@ def test_busy_clients_are_limited_and_never_closed(address):
     run(scenario())
 
 
-@pytest.mark.slow
 def test_streams_of_nodes_are_never_closed():
     async def scenario():
         async with serving() as port:

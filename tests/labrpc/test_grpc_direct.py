@@ -120,7 +120,7 @@ def test_unread_messages_apply_backpressure(go: Run) -> None:
     go(scenario())
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_unread_empty_messages_are_bounded(go: Run) -> None:
     async def scenario() -> None:
         async with pair() as (here, there):
@@ -402,7 +402,6 @@ def test_broken_connection_ends_its_stream_and_next_call_redials(
     go(scenario())
 
 
-@pytest.mark.slow
 def test_closing_peer_delivers_pending_responses(go: Run) -> None:
     """The gRPC stream can end while the last responses are in flight on the direct connection."""
 

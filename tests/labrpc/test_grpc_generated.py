@@ -18,9 +18,9 @@ generate.generate(sys.argv[1])
 """
 
 
-@pytest.mark.release
+@pytest.mark.long
 def test_generated_code_is_up_to_date(tmp_path: Path) -> None:
-    """`make proto` regenerates the code, and `make gate-tests` installs the generator."""
+    """`make proto` regenerates the code, and `make long-tools` installs the generator."""
     subprocess.run([GENERATOR_PYTHON, "-c", GENERATE, tmp_path], cwd=generate.ROOT, check=True)
 
     for proto in generate.PROTOS:

@@ -12,7 +12,7 @@ from labrpc.grpc.transport import GrpcTransport
 from labrpc.transport import Address
 from tests.support.wire import CLUSTER, SOON, client, closed_port, run, until
 
-pytestmark = [pytest.mark.slow, pytest.mark.retryable]
+pytestmark = [pytest.mark.long, pytest.mark.retryable]
 
 ROOT = Path(__file__).parents[2]
 

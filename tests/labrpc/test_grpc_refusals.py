@@ -30,7 +30,6 @@ from tests.support.wire import (
 )
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("limits", "bound"),
     [
@@ -66,7 +65,6 @@ def test_calls_over_the_limit_are_rejected_with_a_hint(limits: PortLimits, bound
     run(scenario())
 
 
-@pytest.mark.slow
 def test_single_large_call_is_admitted_despite_the_byte_limit() -> None:
     async def scenario() -> None:
         limits = PortLimits(connection_bytes_max=1)
@@ -268,8 +266,6 @@ def test_port_in_use_raises_address_in_use() -> None:
     run(scenario())
 
 
-@pytest.mark.smoke("192.0.2.1:0")
-@pytest.mark.slow
 @pytest.mark.parametrize("address", ["", "7000", "host", "127.0.0.1:65536", "a:b", "192.0.2.1:0"])
 def test_invalid_address_raises_cannot_listen(address: str) -> None:
     async def scenario() -> None:
@@ -281,7 +277,6 @@ def test_invalid_address_raises_cannot_listen(address: str) -> None:
     run(scenario())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "garbage",
     [
@@ -315,10 +310,6 @@ def test_garbage_closes_only_that_connection(garbage: bytes) -> None:
 HELLO = wire.Requests(hello=wire.Hello(cluster=CLUSTER, version=3)).SerializeToString()
 
 
-@pytest.mark.smoke(
-    "messages0-malformed handshake message", "messages1-the first message must contain a Hello"
-)
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("messages", "text"),
     [
@@ -370,7 +361,6 @@ def test_malformed_response_gives_an_unknown_outcome(answers: bytes) -> None:
     run(scenario())
 
 
-@pytest.mark.slow
 def test_body_size_is_limited_to_4_mib() -> None:
     async def scenario() -> None:
         async with server(echo=echo) as peer, client() as me:

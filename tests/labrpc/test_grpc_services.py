@@ -35,8 +35,6 @@ async def store(limits: PortLimits | None = None) -> AsyncIterator[tuple[Shelf, 
         await transport.close()
 
 
-@pytest.mark.smoke("PutFile")
-@pytest.mark.slow
 @pytest.mark.parametrize("way", ["PutFile", "GetFile"])
 def test_a_stream_without_progress_ends(way: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """A client that neither sends nor receives occupies a slot that others are waiting for."""
@@ -104,8 +102,6 @@ def test_each_operation_reaches_its_handler() -> None:
     run(scenario())
 
 
-@pytest.mark.smoke("failure4-INTERNAL-internal error; search the server's log for ")
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("failure", "code", "text"),
     [
@@ -213,7 +209,7 @@ def test_operations_over_the_bound_of_the_node_are_refused() -> None:
     run(scenario())
 
 
-@pytest.mark.release
+@pytest.mark.long
 def test_more_calls_than_a_connection_has_streams_wait_their_turn() -> None:
     async def scenario() -> None:
         async with store() as (shelf, ask):

@@ -72,7 +72,7 @@ async def dialling(guarded: Tls | None, name: str = "me") -> AsyncIterator[GrpcT
         await transport.close()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("loop_factory", [None, uvloop.new_event_loop], ids=["asyncio", "uvloop"])
 def test_a_direct_connection_speaks_tls_and_checks_the_port(
     pki: Pki, monkeypatch: pytest.MonkeyPatch, loop_factory: LoopFactory | None
@@ -100,7 +100,7 @@ def test_a_direct_connection_speaks_tls_and_checks_the_port(
     run(scenario(), loop_factory)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_direct_connection_without_a_tls_handshake_is_dropped(
     pki: Pki, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -118,7 +118,7 @@ def test_direct_connection_without_a_tls_handshake_is_dropped(
     run(scenario())
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_half_rotated_certificate_falls_back_to_grpc(
     pki: Pki, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -137,7 +137,7 @@ def test_half_rotated_certificate_falls_back_to_grpc(
     run(scenario())
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_calls_and_frames_work_over_mutual_tls(pki: Pki) -> None:
     async def scenario() -> None:
         frames: list[bytes] = []
@@ -161,8 +161,7 @@ def test_port_without_client_auth_accepts_a_ca_only_client(pki: Pki) -> None:
     run(scenario())
 
 
-@pytest.mark.smoke("TLS to a port that does not")
-@pytest.mark.slow
+@pytest.mark.long_except("TLS to a port that does not")
 @pytest.mark.parametrize(
     ("listening", "dialled", "reason"),
     [
@@ -319,7 +318,7 @@ def test_node_logs_a_certificate_host_mismatch(
     run(scenario())
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_rotated_certificates_are_used_without_a_restart(
     pki: Pki, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -353,7 +352,7 @@ def test_rotated_certificates_are_used_without_a_restart(
     run(scenario())
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_rejected_peer_connects_after_certificate_rotation(
     pki: Pki, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -74,8 +74,6 @@ def test_stale_socket_of_a_killed_process_is_replaced(tmp_path: Path) -> None:
     run(scenario())
 
 
-@pytest.mark.smoke("", "no/such/directory/s")
-@pytest.mark.slow
 @pytest.mark.parametrize("path", ["", "x" * 108, "no/such/directory/s"])
 def test_invalid_socket_path_raises_cannot_listen(path: str) -> None:
     async def scenario() -> None:

@@ -32,7 +32,7 @@ def _without_the_library(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tls, "can_use_grpcio", lambda: False)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_messages_larger_than_the_flow_control_window_arrive_intact() -> None:
     """Each message is larger than the flow control window and than an HTTP/2 frame."""
     # Unread responses count against the server's limit too, so it must fit all eight messages.
@@ -49,7 +49,6 @@ def test_messages_larger_than_the_flow_control_window_arrive_intact() -> None:
     run(scenario())
 
 
-@pytest.mark.slow
 def test_http2_client_supports_tls(tmp_path: Path) -> None:
     files = Authority(tmp_path).sign("n1", ("n1", "IP:127.0.0.1"))
 
@@ -101,7 +100,7 @@ def test_keepalive_drops_a_silent_peer(monkeypatch: pytest.MonkeyPatch) -> None:
     run(scenario())
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     "said",
     [

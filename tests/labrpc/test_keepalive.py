@@ -68,7 +68,7 @@ def test_unacked_data_is_read_from_the_kernel(
     assert not sent.is_peer_dead
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_client_with_a_blocked_loop_still_gets_all_responses() -> None:
     """The client's loop reads nothing for 4.5 s. If the node treated it as dead, calls that had
     been executed would end with an unknown outcome."""
@@ -140,7 +140,7 @@ asyncio.run(main())
 """
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.skipif(os.geteuid() != 0 or shutil.which("ip") is None, reason="needs root, and ip")
 @pytest.mark.parametrize("does", ["sends", "is idle"])
 def test_dead_machine_is_detected_within_about_three_seconds(does: str) -> None:

@@ -207,7 +207,6 @@ def test_stuck_calls_delay_a_wave_and_the_rest_is_rejected_before_its_deadline()
     run(scenario(), seed=1)
 
 
-@pytest.mark.slow
 def test_a_call_that_is_canceled_while_it_waits_is_not_executed():
     async def scenario():
         shelf, rejected = Shelf(), []
@@ -235,7 +234,6 @@ def test_a_call_that_is_canceled_while_it_waits_is_not_executed():
     wire.run(scenario())
 
 
-@pytest.mark.slow
 def test_a_full_port_still_takes_control_calls_of_the_wire_protocol():
     async def scenario():
         gate, limits = wire.Gate(), PortLimits(node_operations_max=1)
@@ -256,7 +254,6 @@ def test_a_full_port_still_takes_control_calls_of_the_wire_protocol():
     wire.run(scenario())
 
 
-@pytest.mark.slow
 def test_long_polls_do_not_take_the_place_of_other_calls():
     async def scenario():
         gate = wire.Gate()

@@ -238,7 +238,7 @@ def test_killed(seed: int, how: str) -> None:
     run_scenario(scenario, seed)
 
 
-@pytest.mark.release
+@pytest.mark.long
 def test_benchmark() -> None:
     """Makes 100,000 sequential calls, which took 22 us each on the course's network in 2016."""
 

@@ -61,8 +61,7 @@ async def connect(transport: GrpcTransport, to: Address) -> None:
     await wire.until(lambda: channel.connected)
 
 
-@pytest.mark.smoke("plain-False")
-@pytest.mark.slow
+@pytest.mark.long_except("plain-False")
 @pytest.mark.parametrize("direct", [True, False])
 def test_a_peer_whose_port_has_closed_is_reported(tls: Tls | None, direct: bool) -> None:
     async def scenario() -> None:

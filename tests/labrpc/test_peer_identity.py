@@ -130,8 +130,7 @@ def warnings(caplog: pytest.LogCaptureFixture) -> list[str]:
     ]
 
 
-@pytest.mark.smoke("plain-the dialling node")
-@pytest.mark.slow
+@pytest.mark.long_except("plain-the dialling node")
 @pytest.mark.parametrize("wrong", ["n2", "me"], ids=["another node", "the dialling node"])
 def test_a_call_is_not_sent_to_the_wrong_node(
     record: Record, secured: Tls | None, wrong: str, caplog: pytest.LogCaptureFixture

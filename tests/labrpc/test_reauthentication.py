@@ -28,7 +28,7 @@ from tests.support.wire import (
     until,
 )
 
-pytestmark = [pytest.mark.slow, pytest.mark.gate]
+pytestmark = pytest.mark.long
 
 
 class Pair:

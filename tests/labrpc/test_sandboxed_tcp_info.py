@@ -40,7 +40,7 @@ def test_a_waiting_connection_is_not_dropped(connection: socket.socket) -> None:
     assert not has_peer_left(connection)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_peer_is_not_reported_unreachable(connection: socket.socket) -> None:
     async def descriptors() -> list[int]:
         return [connection.fileno()]

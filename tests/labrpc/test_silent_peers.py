@@ -23,7 +23,6 @@ from tests.support.wire import SOON, Fake, Wire, client, echo, run, server, unti
 INTERVAL = 0.1
 SEVERAL_TIMEOUTS = 3 * SILENT_INTERVALS_MAX * INTERVAL
 
-pytestmark = pytest.mark.slow
 both_clients = pytest.mark.parametrize("calls_only", [True, False], ids=["built-in", "grpcio"])
 
 
@@ -44,6 +43,7 @@ async def slow_link(to: Address) -> AsyncIterator[Address]:
         await link.close()
 
 
+@pytest.mark.long
 @both_clients
 def test_call_stream_is_kept_while_idle_and_replaced_when_silent(calls_only: bool) -> None:
     async def scenario() -> None:
@@ -77,6 +77,7 @@ def test_a_long_call_does_not_keep_a_silent_stream_forever(monkeypatch: pytest.M
     run(scenario())
 
 
+@pytest.mark.long
 @both_clients
 @pytest.mark.parametrize("waits", [True, False], ids=["expiry", "transport closed"])
 def test_unanswered_handshake_is_held_while_a_new_connection_is_tried(
@@ -108,6 +109,7 @@ def test_unanswered_handshake_is_held_while_a_new_connection_is_tried(
     run(scenario())
 
 
+@pytest.mark.long
 @both_clients
 def test_slow_request_and_response_arrive(calls_only: bool) -> None:
     async def scenario() -> None:
@@ -122,6 +124,7 @@ def test_slow_request_and_response_arrive(calls_only: bool) -> None:
     run(scenario())
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("backlog", [0, 15], ids=["idle", "blocked write"])
 def test_channel_is_kept_while_idle_and_replaced_when_silent(backlog: int) -> None:
     async def scenario() -> None:

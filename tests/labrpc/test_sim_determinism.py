@@ -91,7 +91,7 @@ def test_different_seed_produces_a_different_trace() -> None:
     assert trace(1) != trace(2)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_new_process_with_another_hash_seed_changes_nothing() -> None:
     here = trace(4711)
 

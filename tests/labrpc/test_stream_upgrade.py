@@ -157,8 +157,7 @@ async def node(*, is_batching: bool = True, close_grace_seconds: float = 0.2):
         await transport.close()
 
 
-@pytest.mark.smoke("0-grpcio server-grpcio client")
-@pytest.mark.slow
+@pytest.mark.long_except("0-grpcio server-grpcio client")
 @pytest.mark.parametrize("is_built_in", [True, False], ids=["built-in client", "grpcio client"])
 @pytest.mark.parametrize("is_batching", [True, False], ids=["batching server", "grpcio server"])
 @pytest.mark.parametrize("seed", some(range(4)))
@@ -254,7 +253,6 @@ def test_a_caller_that_came_through_a_proxy_is_not_reported(
     run(scenario())
 
 
-@pytest.mark.slow
 def test_retrying_a_blocked_direct_port_loses_no_frame(monkeypatch: pytest.MonkeyPatch) -> None:
     attempts = []
 
@@ -282,7 +280,7 @@ def test_retrying_a_blocked_direct_port_loses_no_frame(monkeypatch: pytest.Monke
     run(scenario())
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_node_that_stops_gracefully_finishes_sending_over_grpc(firewall: Firewall) -> None:
     """gRPC discards a message that flow control still holds back when the stream ends."""
     body = bytes(3_000_000)

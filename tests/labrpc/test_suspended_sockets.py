@@ -14,7 +14,7 @@ from tests.support.grpc_services import Shelf, Stub
 from tests.support.wire import CLUSTER, run, until
 
 pytestmark = [
-    pytest.mark.slow,
+    pytest.mark.long,
     pytest.mark.skipif(sys.platform != "linux", reason="only Linux suspends connections"),
 ]
 

@@ -66,8 +66,6 @@ async def says(number: int, context: ssl.SSLContext, what: bytes) -> bytes:
     return heard
 
 
-@pytest.mark.smoke("uvloop")
-@pytest.mark.slow
 def test_idle_handshakes_are_bounded_and_do_not_block_clients(
     runner: asyncio.Runner, tmp_path: Path
 ) -> None:
@@ -104,8 +102,7 @@ async def _end(reader: asyncio.StreamReader) -> bytes:
         return b""
 
 
-@pytest.mark.smoke("uvloop-3-partial")
-@pytest.mark.slow
+@pytest.mark.long_except("uvloop-3-partial")
 @pytest.mark.parametrize("sent", [b"", b"\x16\x03\x01"], ids=["silent", "partial"])
 @pytest.mark.parametrize("turns", [0, 1, 2, 3, 5, 8, 50])
 def test_close_ends_pending_handshakes_and_keeps_established_connections(
@@ -144,8 +141,6 @@ def test_close_ends_pending_handshakes_and_keeps_established_connections(
         runner.run(main())
 
 
-@pytest.mark.smoke("uvloop")
-@pytest.mark.slow
 def test_silent_connections_give_way_to_a_client(runner, tmp_path, monkeypatch):
     monkeypatch.setattr(tls_port, "HANDSHAKE_SECONDS", 120.0)
     monkeypatch.setattr(tls_port, "SILENT_SECONDS", 0.0)
@@ -167,8 +162,6 @@ def test_silent_connections_give_way_to_a_client(runner, tmp_path, monkeypatch):
         runner.run(main())
 
 
-@pytest.mark.smoke("uvloop")
-@pytest.mark.slow
 def test_slow_handshake_is_disconnected(
     runner: asyncio.Runner, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -191,7 +184,7 @@ def test_slow_handshake_is_disconnected(
         runner.run(main())
 
 
-@pytest.mark.release
+@pytest.mark.long
 def test_one_handshake_starts_per_loop_iteration(
     runner: asyncio.Runner, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -230,7 +223,7 @@ def client_hello(context: ssl.SSLContext) -> bytes:
 
 
 @needs_linux("TCP_INFO")
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_client_that_has_left_gets_no_handshake(runner, tmp_path):
     async def main():
         port, number, context = await listening(tmp_path, 4)

@@ -18,7 +18,7 @@ from bench.delay_proxy import NODE_HOST, PROXY_HOST
 from bench.failover import stopped
 from tests.support.certs import Authority
 
-pytestmark = [pytest.mark.release, pytest.mark.gate, pytest.mark.timing]
+pytestmark = [pytest.mark.long, pytest.mark.timing]
 
 PORT, OWN_PORT = 7401, 7411
 both_transports = pytest.mark.parametrize("direct", [True, False], ids=["direct", "grpc"])

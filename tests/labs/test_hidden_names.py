@@ -34,7 +34,7 @@ def test_shadowed_package_error_names_the_shadowing_file(name: str, tmp_path: Pa
     )
 
 
-@pytest.mark.release
+@pytest.mark.long
 def test_labs_can_run_an_implementation_named_raft_py(tmp_path: Path) -> None:
     """It runs from its own directory, even if another file there imports it."""
     shutil.copy(RAFT, tmp_path / "raft.py")
@@ -46,7 +46,7 @@ def test_labs_can_run_an_implementation_named_raft_py(tmp_path: Path) -> None:
         assert "1 passed, 0 failed" in done.stdout, done.stdout + done.stderr
 
 
-@pytest.mark.release
+@pytest.mark.long
 @pytest.mark.parametrize("jobs", ["1", "2"])
 def test_an_implementation_imports_from_its_own_directory_first(jobs: str, tmp_path: Path) -> None:
     (own := tmp_path / "solution").mkdir()

@@ -24,7 +24,7 @@ def record_installation(site: Path, source: Path) -> None:
     (metadata / "direct_url.json").write_text(json.dumps({"url": source.as_uri()}))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_installed_labs_run_outside_the_checkout(tmp_path: Path) -> None:
     site = tmp_path / "site"
     record_installation(site, ROOT)

@@ -10,6 +10,8 @@ import pytest
 
 from tests.support.console_blocks import Command, commands_of, matches
 
+pytestmark = pytest.mark.long
+
 ROOT = Path(__file__).resolve().parents[2]
 COMMANDS = [
     command
@@ -28,7 +30,6 @@ def run_command(command: Command, folder: Path) -> "subprocess.CompletedProcess[
     )  # fmt: skip
 
 
-@pytest.mark.release
 @pytest.mark.parametrize("command", COMMANDS, ids=[one.line[10:40] for one in COMMANDS])
 def test_lecture_command_prints_what_the_page_shows(command: Command, tmp_path: Path) -> None:
     shutil.copytree(ROOT / "docs/examples", tmp_path / "docs/examples")
@@ -40,7 +41,6 @@ def test_lecture_command_prints_what_the_page_shows(command: Command, tmp_path: 
     assert "<svg" in (tmp_path / page).read_text()
 
 
-@pytest.mark.slow
 def test_skeleton_runs_and_fails_only_for_lack_of_a_leader(tmp_path: Path) -> None:
     """The skeleton is a starting point: it lacks only the election that the first part is about."""
     run = run_command(

@@ -150,7 +150,7 @@ def simulated(rng: Random, clients: int, count: int) -> list[Operation]:
     return [operation for _, operation in operations]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(10))
 def test_a_correct_register_passes_and_one_forged_read_is_caught(seed: int) -> None:
     rng = Random(seed)

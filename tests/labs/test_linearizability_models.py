@@ -137,7 +137,7 @@ def is_legal(order: Sequence[Step]) -> bool:
     return True
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_search_agrees_with_trying_every_order() -> None:
     rng = Random(4711)
     verdicts = {True: 0, False: 0}
@@ -159,7 +159,7 @@ def test_the_search_agrees_with_trying_every_order() -> None:
     assert min(verdicts.values()) > 300, verdicts
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_blind_write_pruning_does_not_change_the_verdict() -> None:
     """The pruning in a register's search must not affect its result."""
     rng = Random(4712)

@@ -16,7 +16,6 @@ from labs.cli import impl
 from labs.cli.plugin import seeds
 from labs.harness.edition import plain_id
 from labs.harness.realtime import run_in_real_time
-from tests.support.seeds import some
 
 ROOT = Path(__file__).resolve().parents[2]
 RIGHT = "docs/examples/compact_raft.py:CompactRaft"
@@ -53,7 +52,7 @@ def verdicts(out: str) -> dict[str, list[str]]:
     return found
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_run_prints_one_line_per_test() -> None:
     """Each line has the simulated and real seconds, peers, RPCs, bytes and agreements.
 
@@ -73,7 +72,7 @@ def test_run_prints_one_line_per_test() -> None:
     assert "1 passed, 0 failed" in run.stdout
 
 
-@pytest.mark.release
+@pytest.mark.long
 def test_repeat_uses_different_seeds_across_processes() -> None:
     run = labs("run", "3A", "initial", "--repeat", "3", "--seed", "7", "--jobs", "2")
 
@@ -83,7 +82,7 @@ def test_repeat_uses_different_seeds_across_processes() -> None:
     assert len(sent) == 3 and len(set(sent)) > 1, "three seeds must differ in RPCs or bytes"
 
 
-@pytest.mark.release
+@pytest.mark.long
 def test_correct_third_party_raft_passes() -> None:
     run = labs("run", "raft", "--impl", RIGHT, "--edition", "2025")
 
@@ -91,7 +90,7 @@ def test_correct_third_party_raft_passes() -> None:
     assert len(verdicts(run.stdout)) == 28
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_incorrect_raft_fails_and_the_failure_replays() -> None:
     run = labs("run", "3B", "failure", "--impl", WRONG, "--edition", "2024", "--seed", "5")
 
@@ -150,27 +149,24 @@ class Deaf(CompactRaft):
 """
 
 
-@pytest.mark.release
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("named", "test", "expected"),
-    some(
-        [
-            ("Twice", "TestBasicAgree3B", ["applied index 1 after index 1: each command must be"]),
-            # A saved list would keep changing along with the server's own.
-            ("Sharing", "TestBasicAgree3B", ["persister.save() requires bytes, not list"]),
-            # asyncio does not report a task that fails and is canceled afterwards.
-            (
-                "Deaf",
-                "TestInitialElection3A",
-                ["no attribute 'ask_for_votes'", "printed: campaigning"],
-            ),
-            # Commits old entries by counting, which only the scripted figure 8 is sure to detect.
-            ("Counting", "TestFigure83C", ["index 2 is "]),
-            # A crash leaves no time to save.
-            ("Late", "TestPersist13C", []),
-        ],
-        3,
-    ),
+    [
+        ("Twice", "TestBasicAgree3B", ["applied index 1 after index 1: each command must be"]),
+        # A saved list would keep changing along with the server's own.
+        ("Sharing", "TestBasicAgree3B", ["persister.save() requires bytes, not list"]),
+        # asyncio does not report a task that fails and is canceled afterwards.
+        (
+            "Deaf",
+            "TestInitialElection3A",
+            ["no attribute 'ask_for_votes'", "printed: campaigning"],
+        ),
+        # Commits old entries by counting, which only the scripted figure 8 is sure to detect.
+        ("Counting", "TestFigure83C", ["index 2 is "]),
+        # A crash leaves no time to save.
+        ("Late", "TestPersist13C", []),
+    ],
 )
 def test_the_usual_mistakes_are_found(
     named: str, test: str, expected: list[str], tmp_path: Path
@@ -185,8 +181,8 @@ def test_the_usual_mistakes_are_found(
         assert text in run.stdout
 
 
-@pytest.mark.release
-@pytest.mark.parametrize("clock", some([[], ["--real-time"]]), ids=["virtual", "real"])
+@pytest.mark.long
+@pytest.mark.parametrize("clock", [[], ["--real-time"]], ids=["virtual", "real"])
 def test_servers_that_never_await_are_all_stopped(clock: list[str], tmp_path: Path) -> None:
     shutil.copy(ROOT / "docs/examples/compact_raft.py", tmp_path)
     (tmp_path / "mistaken.py").write_text(MISTAKEN)
@@ -199,7 +195,7 @@ def test_servers_that_never_await_are_all_stopped(clock: list[str], tmp_path: Pa
     assert "limit of real time in mistaken.py" in run.stdout and "--timeout 2" in run.stdout
 
 
-@pytest.mark.release
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("named", "parts"),
     [("onepartition", ["2024 4A", "2025 4B"]), ("snapshotrpc", ["2024 4B", "2025 4C"])],
@@ -212,10 +208,10 @@ def test_correct_third_party_kv_server_passes_both_editions(named: str, parts: l
     assert re.findall(r"^ok +(\d+ 4[ABC])", run.stdout, re.MULTILINE) == parts
 
 
-@pytest.mark.release
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("edition", "part", "expected"),
-    some([("2025", "4B", "'k' is at version 22"), ("2024", "4A", "'x 1 2 y' appears twice")]),
+    [("2025", "4B", "'k' is at version 22"), ("2024", "4A", "'x 1 2 y' appears twice")],
 )
 def test_a_wrong_server_fails_in_either_edition(edition: str, part: str, expected: str) -> None:
     run = labs("run", part, "unreliable", "--impl", WRONG_KV, "--edition", edition, "--seed", "1")
@@ -238,7 +234,7 @@ class Forgotten(CompactKv):
 """
 
 
-@pytest.mark.release
+@pytest.mark.long
 def test_hung_server_is_reported_with_its_pending_calls(tmp_path: Path) -> None:
     for name in ("compact_raft.py", "compact_kv.py"):
         shutil.copy(ROOT / "docs/examples" / name, tmp_path)
@@ -251,7 +247,7 @@ def test_hung_server_is_reported_with_its_pending_calls(tmp_path: Path) -> None:
     assert re.search(r"^ +clerk \d+ \w+ '0'[^K]* never\]", run.stdout, re.MULTILINE)
 
 
-@pytest.mark.release
+@pytest.mark.long
 def test_list_has_one_line_for_a_test_that_runs_with_many_arguments() -> None:
     listed = labs("list", "labrpc", "killed")
     assert listed.returncode == 0, listed.stderr
@@ -262,7 +258,7 @@ def test_list_has_one_line_for_a_test_that_runs_with_many_arguments() -> None:
     ]  # fmt: skip
 
 
-@pytest.mark.release
+@pytest.mark.long
 def test_list_prints_tests_and_an_unknown_test_exits_2() -> None:
     listed = labs("list", "3A", "--edition", "2025")
     assert listed.returncode == 0, listed.stderr
@@ -389,7 +385,7 @@ def test_implementation_determines_the_applicable_lab_and_edition() -> None:
     assert impl.applicable_tests(RIGHT, "raft", None) == (impl.RAFT, None)
 
 
-@pytest.mark.release
+@pytest.mark.long
 def test_a_test_also_runs_on_the_real_clock() -> None:
     run = labs("run", "3B", "basic", "--edition", "2025", "--real-time")
 
@@ -431,7 +427,7 @@ def test_an_id_is_shown_as_plain_pytest_knows_it(marked: str, plain: str) -> Non
     assert plain_id(marked) == plain
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_an_installed_package_says_that_the_tests_are_in_the_sources(tmp_path: Path) -> None:
     """The error must not ask for pytest first, since an installed package has no tests to run."""
     shutil.copytree(ROOT / "labs", tmp_path / "labs", ignore=shutil.ignore_patterns("__pycache__"))
@@ -445,7 +441,7 @@ def test_an_installed_package_says_that_the_tests_are_in_the_sources(tmp_path: P
     assert "pytest" not in ended.stderr
 
 
-@pytest.mark.release
+@pytest.mark.long
 @pytest.mark.parametrize("words", ["list 3A", "run 3A", "run 3A --jobs 2"])
 def test_a_closed_pipe_ends_a_command_silently(words: str) -> None:
     line = f'"$0" -m labs {words} | true; exit ${{PIPESTATUS[0]}}'

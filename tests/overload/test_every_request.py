@@ -32,21 +32,11 @@ INTERFACES = {
     "redis": redis_requests,
     "index": index_requests,
 }
-IN_THE_GATE = {
-    *("http GET /kv", "http GET /count", "http POST /delete", "grpc Count", "grpc DeleteRange"),
-    *("rpc list.page count", "rpc kv", "rpc news", "rpc keep", "redis keys", "redis mget"),
-    *("http POST /txn large/", "grpc Transact large/", "rpc kv.8 small/"),
-    *("index append", "index transaction"),
+CASES = {
+    f"{name} {kind}": (interface, kind)
+    for name, interface in INTERFACES.items()
+    for kind in interface.KINDS
 }
-"""One case for each mechanism, whatever it costs."""
-
-
-def cases():
-    for name, interface in INTERFACES.items():
-        for kind in interface.KINDS:
-            case = f"{name} {kind}"
-            marks = [pytest.mark.gate] if case in IN_THE_GATE else []
-            yield pytest.param(interface, kind, id=case, marks=marks)
 
 
 def test_every_kind_has_a_request():
@@ -56,9 +46,8 @@ def test_every_kind_has_a_request():
     assert set(redis_requests.COMMAND_LINES) == set(redis_requests.KINDS)
 
 
-@pytest.mark.slow
-@pytest.mark.patches
-@pytest.mark.parametrize(("interface", "kind"), [*cases()])
+@pytest.mark.long
+@pytest.mark.parametrize(("interface", "kind"), CASES.values(), ids=CASES)
 def test_a_flood_harms_no_other_client_and_ends_with_its_own(interface, kind, tmp_path):
     measured = measure(tmp_path, partial(interface.connect, kind))
 

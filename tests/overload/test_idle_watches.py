@@ -8,7 +8,7 @@ from labrpc.sim.loop import run
 from shardkv.protocol.change_feed import CHANGE_FEED, KEYS_MAX, WAIT_MS_MAX
 from tests.overload.scene import Scene
 
-pytestmark = [pytest.mark.slow, pytest.mark.patches]
+pytestmark = pytest.mark.long
 
 WATCHES = 200
 POLL_SECONDS_MAX = WAIT_MS_MAX / 1000

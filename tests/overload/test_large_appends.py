@@ -18,7 +18,7 @@ from shardkv.protocol.kv import FailureReason
 from simulator.cluster import SimCluster
 from tests.overload.costs import charging
 
-pytestmark = [pytest.mark.slow, pytest.mark.patches]
+pytestmark = pytest.mark.long
 
 SIZE = 512 * KIB
 FITTING = APPENDED_BYTES_MAX // INDEXED_APPEND_FACTOR // SIZE

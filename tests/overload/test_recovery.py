@@ -22,7 +22,7 @@ from simulator.spikes.report import SUCCESS_MIN
 from simulator.spikes.service_rate import Cost, Costs, finite_service_rate
 from simulator.spikes.traffic import Traffic
 
-pytestmark = [pytest.mark.slow, pytest.mark.patches]
+pytestmark = pytest.mark.long
 
 COSTS = Costs(
     receive=Cost(0.004, 0.0),
@@ -78,9 +78,7 @@ async def successes_after_a_spike(seed, monkeypatch):
     return [traffic.success_share(ended + at, ended + at + 1) for at in range(CALM_SECONDS)]
 
 
-@pytest.mark.parametrize(
-    "seed", [1, *[pytest.param(seed, marks=pytest.mark.release) for seed in range(2, 9)]]
-)
+@pytest.mark.parametrize("seed", range(1, 9))
 def test_a_client_recovers_within_two_seconds_and_a_pause_causes_no_relapse(seed, monkeypatch):
     shares = run(successes_after_a_spike(seed, monkeypatch))
 

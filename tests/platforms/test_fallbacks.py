@@ -38,8 +38,7 @@ def limited(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> 
             monkeypatch.setattr(os, name, refused, raising=False)
 
 
-@pytest.mark.slow
-@pytest.mark.smoke("missing-nothing", "refused-_SHARED_MEMORY")
+@pytest.mark.long_except("missing-nothing", "refused-_SHARED_MEMORY")
 @pytest.mark.parametrize("missing", ["nothing", "_DESCRIPTORS", "_SHARED_MEMORY"])
 @pytest.mark.usefixtures("limited")
 def test_certificates_load_and_leave_no_key_behind(
@@ -140,7 +139,7 @@ for module, names in (
 """
 
 
-@pytest.mark.release
+@pytest.mark.long
 def test_a_cluster_with_tls_works_without_any_optional_call(tmp_path: Path) -> None:
     (tmp_path / "sitecustomize.py").write_text(MINIMAL_PYTHON)
     files = Authority(tmp_path / "ca").sign("all", ["n1", "localhost", "IP:127.0.0.1"])

@@ -77,8 +77,7 @@ def violations(source: str) -> Iterator[str]:
                 yield f"{module}.{name}"
 
 
-@pytest.mark.slow
-@pytest.mark.gate
+@pytest.mark.long
 def test_system_calls_that_differ_are_in_one_package() -> None:
     found = {
         path: names

@@ -12,7 +12,7 @@ import pytest
 from tests.support.platforms import imitating, needs_linux
 from tests.support.processes import environment
 
-pytestmark = [pytest.mark.slow, pytest.mark.gate, needs_linux("seccomp")]
+pytestmark = [pytest.mark.long, needs_linux("seccomp")]
 
 PROGRAM = """
 import ctypes, json, os, resource, socket, sys

@@ -42,7 +42,7 @@ from tests.support.processes import (
 from tests.support.trace_collector import PARENT, collector
 from tests.support.users import basic
 
-pytestmark = pytest.mark.release
+pytestmark = pytest.mark.long
 
 PASSWORD = "the first password of admin"
 ADMIN = {"SHARDKV_USER": "admin", "SHARDKV_PASSWORD": PASSWORD}

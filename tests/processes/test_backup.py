@@ -45,6 +45,8 @@ from tests.support.processes import (
     wait_for,
 )
 
+pytestmark = pytest.mark.long
+
 SHARDS = 8
 KEYS = {b"key %d" % number: b"value %d" % number * (1 + number % 50) for number in range(400)}
 BULK = b"x" * 100_000
@@ -118,7 +120,6 @@ async def ask(cluster: Cluster, command: Mutation | OpenSession) -> Answer:
         await transport.close()
 
 
-@pytest.mark.release
 @pytest.mark.timeout(180)
 def test_a_cluster_is_backed_up_under_load_and_restored(cluster: Cluster, tmp_path: Path) -> None:
     """The restored cluster has every key that was acknowledged before the backup.
@@ -192,7 +193,6 @@ async def check_mutual_rejection(old: Cluster, new: Cluster) -> None:
             await transport.close()
 
 
-@pytest.mark.release
 @pytest.mark.timeout(120)
 def test_an_old_clients_retry_is_not_applied_twice(cluster: Cluster, tmp_path: Path) -> None:
     """A retry of a write in the backup gets its original result, also by idempotency key.
@@ -236,7 +236,6 @@ def test_an_old_clients_retry_is_not_applied_twice(cluster: Cluster, tmp_path: P
         new.close()
 
 
-@pytest.mark.release
 @pytest.mark.timeout(180)
 @pytest.mark.parametrize("led", [0, 1], ids=["of the controller", "of a group"])
 def test_node_kill_during_a_backup_never_yields_a_partial_backup(tmp_path: Path, led: int) -> None:
@@ -341,7 +340,6 @@ def test_full_disk_leaves_no_partial_backup(cluster: Cluster, tmp_path: Path) ->
     assert list(tmp_path.iterdir()) == []
 
 
-@pytest.mark.release
 def test_restore_that_fills_the_disk_cleans_up(backup: Path, tmp_path: Path) -> None:
     """Unlike a node, which must exit immediately and keep its files, a restore can clean up."""
     done = subprocess.run(
@@ -377,58 +375,25 @@ def linked(path: Path) -> None:
 
 DAMAGES = [
     pytest.param(lambda d: flip(d / "group-1.rows", 300), "hash|checksum", id="a bit flipped"),
-    pytest.param(
-        lambda d: flip(d / "group-1.rows", 15),
-        "length",
-        id="a length damaged",
-        marks=pytest.mark.release,
-    ),
+    pytest.param(lambda d: flip(d / "group-1.rows", 15), "length", id="a length damaged"),
     pytest.param(lambda d: cut(d / "group-2.rows", -1), "bytes, but the manifest", id="cut by 1"),
-    pytest.param(
-        lambda d: cut(d / "group-0.rows", 0),
-        "bytes, but the manifest",
-        id="emptied",
-        marks=pytest.mark.release,
-    ),
-    pytest.param(
-        lambda d: (d / "group-1.rows").unlink(),
-        "missing",
-        id="a file is missing",
-        marks=pytest.mark.release,
-    ),
-    pytest.param(
-        lambda d: linked(d / "group-1.rows"),
-        "symbolic link",
-        id="a file is a link",
-        marks=pytest.mark.release,
-    ),
+    pytest.param(lambda d: cut(d / "group-0.rows", 0), "bytes, but the manifest", id="emptied"),
+    pytest.param(lambda d: (d / "group-1.rows").unlink(), "missing", id="a file is missing"),
+    pytest.param(lambda d: linked(d / "group-1.rows"), "symbolic link", id="a file is a link"),
     pytest.param(
         lambda d: shutil.copy(d / "group-1.rows", d / "group-2.rows"),
         "bytes, but the manifest|hash|snapshot",
         id="a file put in another's place",
     ),
     pytest.param(lambda d: (d / "manifest").unlink(), "no manifest", id="no manifest"),
-    pytest.param(
-        lambda d: flip(d / "manifest", 200),
-        "its hash",
-        id="a bit of the manifest",
-        marks=pytest.mark.release,
-    ),
-    pytest.param(
-        lambda d: cut(d / "manifest", 100),
-        "its hash",
-        id="the manifest is cut",
-        marks=pytest.mark.release,
-    ),
+    pytest.param(lambda d: flip(d / "manifest", 200), "its hash", id="a bit of the manifest"),
+    pytest.param(lambda d: cut(d / "manifest", 100), "its hash", id="the manifest is cut"),
     pytest.param(
         lambda d: cut(d / "manifest", 0),
         "does not belong to a shardkv backup",
         id="an empty manifest",
-        marks=pytest.mark.release,
     ),
-    pytest.param(
-        lambda d: newer(d / "manifest"), "format 2", id="a newer format", marks=pytest.mark.release
-    ),
+    pytest.param(lambda d: newer(d / "manifest"), "format 2", id="a newer format"),
 ]
 
 
@@ -472,7 +437,6 @@ def test_invalid_restore_destination_is_rejected(
     assert sorted(path.name for path in tmp_path.iterdir()) == ["full"]
 
 
-@pytest.mark.release
 def test_node_of_another_cluster_cannot_join_a_restored_one(
     cluster: Cluster, backup: Path, tmp_path: Path
 ) -> None:
@@ -494,7 +458,6 @@ def test_backup_and_restore_help_have_examples(cluster: Cluster) -> None:
         assert b"Examples:" in done.out
 
 
-@pytest.mark.release
 @pytest.mark.timeout(180)
 def test_repeated_restores_raise_versions_and_record_their_ancestry(
     backup: Path, tmp_path: Path
@@ -524,7 +487,6 @@ def test_repeated_restores_raise_versions_and_record_their_ancestry(
     assert series.header(target, -1).ancestors == tuple((one.cluster, one.made) for one in sources)
 
 
-@pytest.mark.release
 @pytest.mark.timeout(180)
 def test_a_history_raises_versions_without_a_record_of_earlier_restores(
     cluster: Cluster, tmp_path: Path, monkeypatch

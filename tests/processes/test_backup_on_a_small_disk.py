@@ -13,7 +13,7 @@ from tests.support.processes import PROGRAM, environment, run_program, running, 
 from tests.support.small_disk import small_disk
 
 pytestmark = [
-    pytest.mark.release,
+    pytest.mark.long,
     pytest.mark.timeout(600),
     pytest.mark.skipif(os.geteuid() != 0, reason="mounting a file system requires root"),
 ]

@@ -65,6 +65,8 @@ from tests.support.processes import (
 )
 from tests.support.timeouts import Stopwatch
 
+pytestmark = pytest.mark.long
+
 KEY_BYTES_MAX = 4096
 VALUE_BYTES_MAX = 1024 * 1024
 BATCH_BYTES_MAX = 1024 * 1024
@@ -552,7 +554,6 @@ def test_wrong_replica_redirects_and_serves_nothing(cluster: Cluster) -> None:
     run(scenario())
 
 
-@pytest.mark.release
 def test_client_of_another_cluster_is_rejected(cluster: Cluster, tmp_path: Path) -> None:
     async def scenario() -> None:
         stranger = GrpcTransport(bytes(range(16)), "stranger")
@@ -713,7 +714,6 @@ def test_concurrent_admin_changes_are_serialized(cluster: Cluster) -> None:
     run(scenario())
 
 
-@pytest.mark.release
 def test_join_with_a_node_down_completes_when_retried(cluster: Cluster) -> None:
     cluster.kill("n3")
     before = cluster.cli("ctl", "query")

@@ -16,6 +16,8 @@ from simulator.transfers import BankWorkload
 from tests.support.processes import Cluster, run, running
 from tests.support.shard_moves import SHARDS, Operator
 
+pytestmark = pytest.mark.long
+
 CLIENTS = 6
 
 
@@ -27,7 +29,6 @@ async def some(clients: BankWorkload, transactions: int, seconds: float = 30.0) 
             await asyncio.sleep(0.05)
 
 
-@pytest.mark.release
 def test_transfers_keep_their_sum_while_leaders_die_and_shards_move(tmp_path: Path) -> None:
     async def scenario(cluster: Cluster) -> None:
         async with cluster.status_poller() as poller, AsyncExitStack() as stack:
@@ -41,17 +42,17 @@ def test_transfers_keep_their_sum_while_leaders_die_and_shards_move(tmp_path: Pa
             transferring = asyncio.ensure_future(clients.run())
 
             for gid in (1, 2):
-                await some(clients, 60)
+                await clients
                 await operator.kill_leader_of(gid)
                 await operator.ctl("move", str(gid), str(gid))
                 await operator.ctl("move", str(gid), str(3 - gid))
-                await some(clients, 60)
+                await clients
                 await operator.settle()
 
-            await some(clients, 60)
+            await clients
             cluster.crash()  # all nodes at once, during transfers
             await asyncio.to_thread(cluster.start, "--nodes", "3")
-            await some(clients, 60)
+            await clients
             clients.stop()
             await transferring
             await clients.check(clerks[0], timeout=20.0)

@@ -9,8 +9,9 @@ import shardkv
 from tests.support.processes import run_program, running, wait_for
 from tests.support.terminal import Terminal
 
+pytestmark = pytest.mark.long
 
-@pytest.mark.release
+
 def test_bench_reports_its_load_with_one_and_two_processes(tmp_path: Path) -> None:
     with running(tmp_path, groups=1) as cluster:
         for processes, gets in (("1", "0.5"), ("2", "0.00001")):  # `str` would print 1e-05.
@@ -32,7 +33,6 @@ def test_bench_reports_its_load_with_one_and_two_processes(tmp_path: Path) -> No
         assert cluster.cli("list").out == b""
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("options", ["", "--gets 0.5", "--prefix bench/", "--gets 1 --no-fill"])
 def test_bench_leaves_the_store_as_it_was(cluster, options):
     with shardkv.connect(cluster.endpoints) as kv:
@@ -49,7 +49,6 @@ def test_bench_leaves_the_store_as_it_was(cluster, options):
         assert list(kv.list("bench/", values=True)) == before
 
 
-@pytest.mark.slow
 def test_interrupted_bench_deletes_its_keys(cluster):
     line = f"bench --prefix stopped/ --clients 1 --seconds 60 --endpoints {cluster.endpoints[0]}"
     with (

@@ -21,6 +21,8 @@ from tests.support.blocking_worker import ATOMIC_METHODS, PREFIX
 from tests.support.processes import Cluster, StatusPoller, run, running
 from tests.support.proxy import Links
 
+pytestmark = pytest.mark.long
+
 CALLS = 40
 """Successful calls that every worker must make during each fault; twice as many follow it."""
 SHORT = ("kill", "pause", "move", "partition", "stop")
@@ -157,7 +159,6 @@ def assert_coverage(load: BlockingLoad) -> None:
     assert len({call.client // 100 for call in load.calls["forks"]}) > 2, "too few children"
 
 
-@pytest.mark.release
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("protected", [False, True], ids=["open", "tls and a limited user"])
 def test_calls_are_linearizable_through_one_fault_of_each_kind(
@@ -166,7 +167,6 @@ def test_calls_are_linearizable_through_one_fault_of_each_kind(
     run_with_faults(tmp_path, SHORT, protected=protected)
 
 
-@pytest.mark.real
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("protected", [False, True], ids=["open", "tls and a limited user"])
 def test_calls_are_linearizable_through_repeated_faults(tmp_path: Path, protected: bool) -> None:

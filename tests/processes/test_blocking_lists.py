@@ -25,6 +25,8 @@ from tests.support.processes import running, wait_for
 from tests.support.proxied_cluster import run_with_partitions
 from tests.support.thread_handoffs import hand_offs
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture(params=["embedded", "cluster"])
 def kv(request, tmp_path):
@@ -162,7 +164,6 @@ def test_groups_are_asked_in_parallel(cluster, monkeypatch):
         assert steps[-4:] == ["send_request"] * 2 + ["receive_reply"] * 2
 
 
-@pytest.mark.release
 def test_an_interrupt_at_any_line_leaves_the_client_correct_and_fast(kv, monkeypatch):
     def is_interrupted_at(step):
         lines = count()
@@ -237,7 +238,6 @@ class Counters:
             self.listings += 1
 
 
-@pytest.mark.release
 def test_listings_are_complete_and_current_under_faults_with_tls_and_users(tmp_path, monkeypatch):
     monkeypatch.setattr(blocking_lists, "PAUSE_SECONDS", 0)
     files = Authority(tmp_path / "ca").sign("node", ["IP:127.0.0.1", "localhost"])
@@ -274,8 +274,6 @@ def test_listings_are_complete_and_current_under_faults_with_tls_and_users(tmp_p
             warm(kv, "app/")
 
 
-@pytest.mark.release
-@pytest.mark.patches  # `proxied_node.py` patches the node's connections
 @pytest.mark.timeout(300)
 def test_listings_are_complete_and_current_during_partitions(tmp_path, monkeypatch):
     monkeypatch.setattr(blocking_lists, "PAUSE_SECONDS", 0)

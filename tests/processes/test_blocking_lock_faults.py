@@ -18,6 +18,8 @@ from tests.support.lock_worker import NAMES, PREFIX, Hold
 from tests.support.processes import ROOT, Cluster, environment, running, wait_for
 from tests.support.proxied_cluster import run_with_partitions
 
+pytestmark = pytest.mark.long
+
 HOLDS = 30
 """Locks that every running worker must hold during each fault, and again after it."""
 SHORT = ("kill_nodes", "move", "pause_nodes", "pause_worker")
@@ -133,13 +135,11 @@ def run_with_faults(directory: Path, faults: Sequence[str]) -> None:
                 use(kv, f"outside{{{NAMES[0]}}}")  # The same shard, whose session is open.
 
 
-@pytest.mark.release
 @pytest.mark.timeout(300)
 def test_locks_are_exclusive_through_one_fault_of_each_kind(tmp_path: Path) -> None:
     run_with_faults(tmp_path, SHORT)
 
 
-@pytest.mark.real
 @pytest.mark.timeout(600)
 def test_locks_are_exclusive_through_repeated_faults(tmp_path: Path) -> None:
     run_with_faults(tmp_path, (*SHORT, "kill_worker") * 2)
@@ -156,8 +156,6 @@ def check_through(cluster: Cluster, steps: Iterator[None]) -> None:
         check(workers.finish())
 
 
-@pytest.mark.release
-@pytest.mark.patches  # `proxied_node.py` patches the node's connections
 @pytest.mark.timeout(300)
 def test_locks_are_exclusive_during_partitions(tmp_path: Path) -> None:
     run_with_partitions(tmp_path / "cluster", check_through)

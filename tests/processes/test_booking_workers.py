@@ -13,6 +13,8 @@ import pytest
 from tests.support.processes import ROOT, environment, running, wait_for
 from tests.support.web_examples import EXAMPLES, booking_service, reservation
 
+pytestmark = pytest.mark.long
+
 JOBS = 40
 VISIBILITY_SECONDS = 2
 WORKER = f"""
@@ -34,7 +36,6 @@ service.work()
 """
 
 
-@pytest.mark.release
 def test_killed_workers_neither_lose_nor_share_nor_repeat_jobs(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

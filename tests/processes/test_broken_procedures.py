@@ -20,7 +20,7 @@ from tests.support.console_blocks import Command, commands_of, matches
 from tests.support.operator_shell import OLD_RELEASE, OperatorShell, client_port
 from tests.support.processes import ROOT, wait_for
 
-pytestmark = [pytest.mark.release, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 
 Steps = dict[str, Command]
 Action = str | Callable[[OperatorShell], object]
@@ -215,7 +215,6 @@ class Case(NamedTuple):
     fault: Fault
     first: str
     last: str
-    gate: bool = False
 
 
 CASES = (
@@ -226,7 +225,7 @@ CASES = (
     Case(restart, TWO_REPLICAS, "stop n1", "stop n1"),
     Case(restart, does_not_start("n1"), "start n1", "check n1"),
     Case(restart, wrong_secret("n1"), "start n1", "check n1"),
-    Case(restart, blocked("n1"), "start n1", "check n1", gate=True),
+    Case(restart, blocked("n1"), "start n1", "check n1"),
     Case(restart, wrong_address("n1", "peer"), "start n1", "check n1"),
     Case(restart, wrong_address("n1", "client"), "start n1", "check n1"),
     Case(restart, empty("n1"), "start n1", "check n1"),
@@ -337,7 +336,6 @@ def shell(
             case.procedure,
             case,
             id=f"{case.procedure.__name__}, {case.first}: {case.fault.name}",
-            marks=[pytest.mark.gate] * case.gate,
         )
         for case in CASES
     ],

@@ -14,7 +14,7 @@ from tests.support.processes import running, wait_for
 from tests.support.thread_handoffs import hand_offs
 from tests.support.versions import RELEASE_0_9, version_of
 
-pytestmark = [pytest.mark.release, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(180)]
 
 Call = Callable[[Store, str], object]
 PLAIN: list[Call] = [

@@ -33,7 +33,7 @@ from tests.support.processes import (
 )
 from tests.support.versions import RELEASE_0_9, version_of
 
-pytestmark = [pytest.mark.release, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(180)]
 
 PASSWORD = "a long password of yours"
 HOST = "IP:127.0.0.1"
@@ -145,9 +145,7 @@ def stop(process: subprocess.Popen[bytes]) -> None:
     assert process.wait(SOON) == 0
 
 
-@pytest.mark.parametrize(
-    ("nodes", "has_tls"), [pytest.param(1, True, marks=pytest.mark.gate), (3, False), (3, True)]
-)
+@pytest.mark.parametrize(("nodes", "has_tls"), [(1, True), (3, False), (3, True)])
 def test_the_first_operator_protects_a_running_cluster(tmp_path, stack, nodes, has_tls) -> None:
     world = World(tmp_path, stack, nodes=nodes, has_tls=has_tls)
     world.cluster.start()
@@ -231,7 +229,7 @@ def test_an_admin_password_protects_an_existing_cluster(tmp_path, stack, has_tls
 
 @pytest.mark.parametrize(
     ("command", "has_tls"),
-    [pytest.param("node", False, marks=pytest.mark.gate), ("node", True), ("auto", True)],
+    [("node", False), ("node", True), ("auto", True)],
 )
 def test_an_admin_password_protects_an_embedded_store(tmp_path, stack, command, has_tls) -> None:
     world = World(tmp_path, stack, nodes=1, has_tls=has_tls)

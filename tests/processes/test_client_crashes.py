@@ -18,6 +18,8 @@ import pytest
 import shardkv
 from tests.support.processes import Cluster, environment, running, wait_for
 
+pytestmark = pytest.mark.long
+
 ACCOUNTS: Final = 6
 EACH: Final = 100
 PROGRAMS: Final = 4
@@ -125,7 +127,6 @@ class Programs:
         return str(name)
 
 
-@pytest.mark.real
 @pytest.mark.timing
 def test_killed_or_paused_clients_leave_no_partial_updates(tmp_path: Path) -> None:
     """A paused client resumes after its lock has passed to another."""

@@ -18,6 +18,8 @@ import shardkv
 from tests.support.ports import free_port
 from tests.support.processes import ROOT, Cluster, environment, listens, wait_for
 
+pytestmark = pytest.mark.long
+
 BEGIN = """
 import asyncio, collections, json, multiprocessing, os, signal, sys, threading, warnings
 warnings.simplefilter("ignore", DeprecationWarning)  # of 3.12: this process has threads
@@ -136,7 +138,6 @@ def said(program: str, *arguments: str, begin: str = BEGIN) -> tuple[Any, str]:
     return json.loads(done.stdout.splitlines()[-1]), done.stderr
 
 
-@pytest.mark.release
 def test_forked_children_that_ignore_the_client_exit_cleanly(endpoint: str) -> None:
     """A child that never uses the inherited client must not crash.
 
@@ -145,7 +146,6 @@ def test_forked_children_that_ignore_the_client_exit_cleanly(endpoint: str) -> N
     assert said(HAVE_NOTHING_TO_DO_WITH_IT, endpoint) == ([{"0": 300}, {"0": 30}], "")
 
 
-@pytest.mark.release
 def test_process_pool_does_not_hang(endpoint: str) -> None:
     """Forking a pool's workers must not deadlock. Such hangs are intermittent, so 15 pools run."""
     assert said(A_POOL, endpoint)[0] == [285] * 15
@@ -231,9 +231,8 @@ def two_workers_meet(endpoint: str, home: Path, program: str, *words: str) -> It
                 os.killpg(parent.pid, signal.SIGKILL)
 
 
-@pytest.mark.release
 def test_workers_of_gunicorn_use_a_client_that_was_preloaded(endpoint: str, tmp_path: Path) -> None:
-    pytest.importorskip("gunicorn", reason="`make release-tests` installs it")
+    pytest.importorskip("gunicorn", reason="`make long-tools` installs it")
     address = f"127.0.0.1:{free_port()}"
     words = ("gunicorn", "--preload", "--workers=2", "--timeout=0", f"--bind={address}", "meeting")
 
@@ -246,11 +245,10 @@ def test_workers_of_gunicorn_use_a_client_that_was_preloaded(endpoint: str, tmp_
         assert [connection.getresponse().status for connection in asking] == [204, 204]
 
 
-@pytest.mark.release
 def test_forked_workers_of_celery_use_a_client_that_was_made_at_import(
     endpoint: str, tmp_path: Path
 ) -> None:
-    pytest.importorskip("celery", reason="`make release-tests` installs it")
+    pytest.importorskip("celery", reason="`make long-tools` installs it")
     words = ("celery", "--app=meeting", "worker", "--pool=prefork", "--concurrency=2")
 
     with two_workers_meet(endpoint, tmp_path, IN_CELERY, *words):
@@ -325,7 +323,7 @@ with shardkv.connect(sys.argv[1]) as kv, kv.watch("green/") as changes:
 """
 
 
-@pytest.mark.parametrize("kind", ["gevent", pytest.param("eventlet", marks=pytest.mark.release)])
+@pytest.mark.parametrize("kind", ["gevent", "eventlet"])
 def test_green_threads_share_a_client_without_blocking_each_other(endpoint: str, kind: str) -> None:
     """A blocking call must suspend only its own green thread, and not the whole process."""
     (count, others_went_on, refusal), _ = said(GREEN, endpoint, kind, begin="")

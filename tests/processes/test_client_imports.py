@@ -47,7 +47,6 @@ UNWANTED = (
 )
 
 
-@pytest.mark.smoke
 @pytest.mark.parametrize("program", [LIBRARY, ASYNCIO, COMMANDS], ids=["sync", "asyncio", "cli"])
 def test_a_put_and_a_get_load_only_what_they_need(cluster: Cluster, program: str) -> None:
     command = [sys.executable, "-c", BEGIN + program + END, ",".join(cluster.endpoints)]
@@ -64,7 +63,7 @@ def modules_of_a_get(store: Path, *, shared: bool) -> list[str]:
     return subprocess.check_output(command, env=environment(), text=True, timeout=60).split()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_an_embedded_get_loads_only_what_it_needs(tmp_path: Path) -> None:
     shardkv.open(tmp_path).close()
     unwanted = (
@@ -78,7 +77,7 @@ def test_an_embedded_get_loads_only_what_it_needs(tmp_path: Path) -> None:
     assert [name for name in unwanted if name in modules] == []
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_shared_get_loads_only_what_it_needs(tmp_path: Path) -> None:
     needed = ("raft.disk", "shardkv.node")  # These packages hold its locks and client.
     unwanted = [*(name for name in UNWANTED if name not in needed), "raft.disk.leveldb"]

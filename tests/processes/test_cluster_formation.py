@@ -25,7 +25,7 @@ from tests.support.platforms import needs_linux
 from tests.support.pods import ASK_SECONDS, CheckedLoad, Pods, why_not
 from tests.support.processes import Cluster, environment, is_running, run_program, wait_for
 
-pytestmark = pytest.mark.timeout(280)
+pytestmark = [pytest.mark.long, pytest.mark.timeout(280)]
 
 SETTINGS = {"SHARDKV_SHARDS": "8", "SHARDKV_GROUPS": "2", "SHARDKV_INSECURE_LISTEN": "true"}
 
@@ -50,7 +50,6 @@ def start_all(pods: Pods) -> None:
     wait_for(lambda: "2 groups" in pods.command("ctl", "query"), "the founding", pause=ASK_SECONDS)
 
 
-@pytest.mark.release
 def test_rolling_restart_with_new_addresses_under_load_loses_nothing(
     pods: Pods, tmp_path: Path
 ) -> None:
@@ -97,7 +96,6 @@ def check_confined(pods: Pods) -> None:
         assert "CapEff:\t0000000000000000" in Path(f"/proc/{process.pid}/status").read_text()
 
 
-@pytest.mark.release
 def test_nodes_killed_during_bootstrap_form_one_cluster(pods: Pods) -> None:
     """The first seed and the other nodes are killed repeatedly, at varying times after startup.
 
@@ -118,7 +116,6 @@ def test_nodes_killed_during_bootstrap_form_one_cluster(pods: Pods) -> None:
     assert pods.command("get", "a") == "one"
 
 
-@pytest.mark.release
 def test_stopping_node_is_unready_before_it_transfers_leadership(tmp_path: Path) -> None:
     """The other nodes are paused, so the transfer stalls and the node's state can be observed."""
     cluster = Cluster(tmp_path)
@@ -158,7 +155,6 @@ def readiness(url: str) -> tuple[int, list[str]]:
             return error.code, json.loads(error.read())["reasons"]
 
 
-@pytest.mark.release
 def test_pod_that_lost_its_volume_rejoins_with_new_replicas(pods: Pods) -> None:
     """The pod returns under its old name, and its old replicas never vote again.
 
@@ -187,7 +183,6 @@ def test_pod_that_lost_its_volume_rejoins_with_new_replicas(pods: Pods) -> None:
     pods.command("put", "a", "two")
 
 
-@pytest.mark.release
 def test_replica_count_grows_as_nodes_join(pods: Pods) -> None:
     """One node bootstraps the cluster, which grows to the default three replicas as others join.
 
@@ -232,7 +227,6 @@ def voters(pods: Pods, name: str) -> dict[str, list[str]]:
     }
 
 
-@pytest.mark.release
 def test_blank_node_is_live_and_reports_what_it_waits_for(pods: Pods) -> None:
     """An unresponsive seed may already hold a cluster, so the first seed must wait for it."""
     pods.start("kv-0")
@@ -291,7 +285,6 @@ def test_missing_or_conflicting_settings_are_reported(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == []
 
 
-@pytest.mark.release
 def test_auto_supervises_several_nodes_and_restarts_dead_ones(tmp_path: Path) -> None:
     pods = Pods(tmp_path, 1, SETTINGS | {"SHARDKV_PROCESSES": "3"})
     try:
@@ -320,7 +313,6 @@ def test_auto_supervises_several_nodes_and_restarts_dead_ones(tmp_path: Path) ->
         pods.close()
 
 
-@pytest.mark.release
 @pytest.mark.parametrize("nohup", [False, True])
 def test_sighup_stops_supervised_nodes_cleanly_unless_it_is_ignored(
     tmp_path: Path, nohup: bool
@@ -359,7 +351,6 @@ sys.exit(auto.run(Path(sys.argv[1]), flags=flags, bootstrap=options))
 """
 
 
-@pytest.mark.release
 def test_signal_during_directory_creation_is_not_lost(tmp_path: Path) -> None:
     words = [sys.executable, "-c", STOPPED_AS_IT_IS_MADE, tmp_path / "n1", "127.0.0.1:7400"]
 

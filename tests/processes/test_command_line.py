@@ -9,8 +9,9 @@ from pathlib import Path
 import pytest
 
 from tests.support.processes import PROGRAM, Cluster, environment, running
-from tests.support.seeds import some
 from tests.support.terminal import Terminal
+
+pytestmark = pytest.mark.long
 
 
 @pytest.fixture(scope="module")
@@ -30,7 +31,7 @@ def typed(cluster: Cluster, line: str, **more: str) -> tuple[int, str, str]:
     return done.returncode, done.stdout.decode(errors="replace"), done.stderr.decode()
 
 
-@pytest.mark.parametrize("encoding", some(["ascii", "latin-1"]))
+@pytest.mark.parametrize("encoding", ["ascii", "latin-1"])
 def test_batch_and_list_succeed_in_any_output_encoding(cluster: Cluster, encoding: str) -> None:
     """A key that the output encoding cannot represent must not fail `batch` or cut `list` short.
 
@@ -56,7 +57,6 @@ def test_list_piped_to_head_exits_141_silently(cluster: Cluster) -> None:
     assert typed(cluster, line) == (0, f"{len('long/0') + 200_002}\n141 0 0\n", "")
 
 
-@pytest.mark.release
 def test_escaped_keys_from_list_work_with_get_and_delete(cluster: Cluster) -> None:
     """`list` escapes bytes that are unsafe for a terminal, and `--escaped` accepts that form."""
     keys = [b"odd/a\xff", b"odd/b\n\\n", "odd/c\u202e\x85 '".encode()]
@@ -76,7 +76,6 @@ def test_escaped_keys_from_list_work_with_get_and_delete(cluster: Cluster) -> No
     assert typed(cluster, "shardkv list odd/") == (0, "", "")
 
 
-@pytest.mark.release
 def test_several_keys_are_deleted_at_once(cluster: Cluster) -> None:
     assert typed(cluster, "shardkv put gone/1 a; shardkv put gone/2 b")[0] == 0
 
@@ -109,7 +108,6 @@ def test_oversized_value_error_shows_its_size(cluster: Cluster, tmp_path: Path) 
     assert "value must be at most 1048576 bytes, not 3000000" in said
 
 
-@pytest.mark.release
 def test_a_bench_fits_a_terminal(cluster: Cluster) -> None:
     status, out, _ = typed(cluster, "shardkv bench --seconds 0.2 --clients 1 --clients 100")
 

@@ -13,6 +13,8 @@ from shardkv.errors import InvalidArgument
 from tests.support.processes import Cluster, longest_log, running, wait_for
 from tests.support.small_disk import small_disk
 
+pytestmark = pytest.mark.long
+
 
 def http(cluster: Cluster, method: str, path: str, body: str | None = None) -> tuple[int, str]:
     status = json.loads(cluster.cli("status", "--json").out)
@@ -27,7 +29,6 @@ def http(cluster: Cluster, method: str, path: str, body: str | None = None) -> t
         connection.close()
 
 
-@pytest.mark.release
 def test_leaders_and_followers_free_deleted_data_on_request(tmp_path: Path) -> None:
     rng, keys = Random(1), [f"key/{number}" for number in range(300)]
     with running(tmp_path, nodes=3, groups=1) as cluster:
@@ -61,7 +62,6 @@ def test_leaders_and_followers_free_deleted_data_on_request(tmp_path: Path) -> N
         assert b"n2: not compacted" in ended.out and b"n3: freed" in ended.out
 
 
-@pytest.mark.release
 def test_a_compaction_on_a_full_disk_is_postponed_and_the_node_keeps_serving(
     tmp_path: Path,
 ) -> None:

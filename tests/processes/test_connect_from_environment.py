@@ -11,8 +11,9 @@ from tests.support.auth_setup import add_user, protect
 from tests.support.certs import Authority, variables
 from tests.support.processes import running
 
+pytestmark = pytest.mark.long
 
-@pytest.mark.release
+
 def test_a_program_connects_as_the_command_line_does(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -23,7 +23,7 @@ from tests.support.processes import PROGRAM, Cluster, environment, free_base_por
 from tests.support.redis_gateways import gateway, is_served, program
 from tests.support.versions import RELEASE_0_9, version_of
 
-pytestmark = pytest.mark.release
+pytestmark = pytest.mark.long
 CHAIN = [b"chain/%d" % number for number in range(12)]
 
 
@@ -80,7 +80,6 @@ def check_points(history: History, acknowledged: list[float]) -> list[int]:
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.gate
 def test_every_point_is_a_prefix_of_the_writes_under_kills_moves_and_a_join(tmp_path: Path) -> None:
     history = History(tmp_path / "history")
     with running(tmp_path / "cluster", groups=3) as cluster, ordered_writer(cluster) as written:
@@ -134,7 +133,6 @@ def test_a_flush_is_not_listed_but_can_be_undone(tmp_path: Path) -> None:
     assert not asyncio.run(history.extract(history.points[-1]))
 
 
-@pytest.mark.gate
 def test_a_prefix_delete_is_found_and_undone(cluster: Cluster, tmp_path: Path) -> None:
     history, backup = History(tmp_path / "history"), str(tmp_path / "backup")
     users = {f"pitr/{number}": str(number) for number in range(100)}

@@ -20,7 +20,7 @@ from shardkv.protocol.placement import PING, Pong
 from tests.support.certs import Authority, install, variables
 from tests.support.processes import SOON, Cluster, run, running, wait_for
 
-pytestmark = [pytest.mark.release, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(180)]
 
 PASSWORD = "correct horse battery"
 NEW = b"5e" * 32
@@ -55,7 +55,7 @@ def serves(port: int, certificate: Path) -> bool:
     return ssl.get_server_certificate(("127.0.0.1", port)) == certificate.read_text()
 
 
-@pytest.mark.parametrize("has_tls", [pytest.param(True, marks=pytest.mark.gate), False])
+@pytest.mark.parametrize("has_tls", [True, False])
 def test_no_request_fails_during_a_renewal_and_a_rotation(has_tls: bool, tmp_path: Path) -> None:
     ca = Authority(tmp_path / "ca")
     files = install(ca.sign("node", HOSTS), tmp_path)

@@ -31,7 +31,8 @@ from tests.support.processes import (
     running,
     wait_for,
 )
-from tests.support.seeds import release_except, some
+
+pytestmark = pytest.mark.long
 
 LOG_BYTES_MAX = 65_536
 SETTINGS = {
@@ -156,7 +157,7 @@ def files_of(directory: Path, patterns: tuple[str, ...]) -> list[str]:
     return sorted(found)
 
 
-@pytest.mark.parametrize("kind", some(KINDS))
+@pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("database", ["log", "data"])
 def test_corrupt_database_is_refused_with_its_path_and_a_remedy(
     cluster: Cluster, warm: ForkServer, tmp_path: Path, database: str, kind: str
@@ -177,7 +178,6 @@ def test_corrupt_database_is_refused_with_its_path_and_a_remedy(
         shutil.rmtree(copy)
 
 
-@pytest.mark.release
 @pytest.mark.parametrize("kind", KINDS)
 def test_node_starts_with_corrupt_optional_files_and_one_bad_promise(
     cluster: Cluster, kind: str
@@ -205,7 +205,7 @@ async def catches_up(cluster: Cluster) -> None:
         await poller.wait_caught_up()
 
 
-@pytest.mark.parametrize("kind", some(KINDS))
+@pytest.mark.parametrize("kind", KINDS)
 def test_node_refuses_to_start_if_both_promise_files_are_corrupt(
     cluster: Cluster, warm: ForkServer, tmp_path: Path, kind: str
 ) -> None:
@@ -238,7 +238,7 @@ EXCHANGES = {
 }
 
 
-@pytest.mark.parametrize("what", release_except(EXCHANGES, "its promises", "its data"))
+@pytest.mark.parametrize("what", EXCHANGES)
 def test_another_nodes_files_are_refused(
     cluster: Cluster, warm: ForkServer, tmp_path: Path, what: str
 ) -> None:
@@ -300,7 +300,6 @@ def contents(directory: Path) -> dict[str, str]:
     }
 
 
-@pytest.mark.release
 def test_rolled_back_node_is_repaired_by_the_advice_of_status(
     warm: ForkServer, tmp_path: Path
 ) -> None:

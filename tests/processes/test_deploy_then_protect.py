@@ -11,6 +11,8 @@ from tests.support.console_blocks import Command
 from tests.support.documented_procedures import Act, Reader, sections
 from tests.support.processes import ROOT, Cluster
 
+pytestmark = pytest.mark.long
+
 
 def deployment() -> tuple[str, list[str]]:
     """Return the seeds that the page exports, and the command of each terminal."""
@@ -19,7 +21,6 @@ def deployment() -> tuple[str, list[str]]:
     return seeds, re.findall(r"(?m)^    (SHARDKV_NODE=\S+ .*shardkv auto .*)$", page)
 
 
-@pytest.mark.release
 @pytest.mark.timeout(240)
 def test_the_security_page_works_on_the_nodes_of_the_deployment_page(tmp_path: Path) -> None:
     seeds, terminals = deployment()

@@ -21,11 +21,11 @@ from tests.support.disk_faults import (
 )
 from tests.support.load import Load
 from tests.support.processes import Cluster, StatusPoller, longest_log, run, running, wait_for
-from tests.support.seeds import some
 from tests.support.timeouts import Stopwatch
 
+pytestmark = pytest.mark.long
 
-@pytest.mark.release
+
 @pytest.mark.parametrize("which", ["leader", "follower"])
 def test_full_disk_stops_only_that_node(tmp_path: Path, which: str) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -61,9 +61,8 @@ async def pick(cluster: Cluster, poller: StatusPoller, which: str) -> str:
     return leader if which == "leader" else min(cluster.nodes.keys() - {leader})
 
 
-@pytest.mark.release
 @pytest.mark.skipif(not strace_works(), reason="strace is not here, or may not trace")
-@pytest.mark.parametrize("call", some(["fdatasync:error=EIO", "write:error=EIO"]))
+@pytest.mark.parametrize("call", ["fdatasync:error=EIO", "write:error=EIO"])
 def test_disk_io_error_stops_the_node_immediately(tmp_path: Path, call: str) -> None:
     """A single error is injected into a system call on the log database's write-ahead log.
 
@@ -111,7 +110,6 @@ def wal_names(database: Path) -> list[str]:
     return [str(database / f"{number:06d}.log") for number in range(newest + 1, newest + 4)]
 
 
-@pytest.mark.release
 @pytest.mark.skipif(os.geteuid() != 0, reason="mounting a disk of one's own takes root")
 def test_a_power_cut_under_load_loses_nothing_acknowledged(tmp_path: Path) -> None:
     """All three nodes share one disk, so all of them lose whatever was not synced."""

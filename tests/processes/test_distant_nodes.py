@@ -23,7 +23,7 @@ from tests.support.certs import Authority, variables
 from tests.support.processes import PROGRAM, ProgramResult, environment, run_program, wait_for
 from tests.support.wire import CLUSTER, echo, run
 
-pytestmark = [pytest.mark.release, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 
 ROUND_TRIP_SECONDS = 0.5
 ADDRESSES = [f"{PROXY_HOST}:{port}" for port in (7400, 7410, 7420)]
@@ -47,7 +47,6 @@ def tls(tmp_path: Path) -> Iterator[dict[str, str]]:
         yield tls
 
 
-@pytest.mark.gate
 @pytest.mark.timing
 def test_the_first_call_of_a_new_process_succeeds(tls) -> None:
     """The port closes idle connections, as a peer port does."""

@@ -36,8 +36,9 @@ from tests.support.console_blocks import Command, matches
 from tests.support.documented_procedures import Act, Program, Reader, sections, steps_of
 from tests.support.production import DATA_SURVIVED, PRODUCTION, Workstation
 
+pytestmark = pytest.mark.long
 
-@pytest.mark.release
+
 @pytest.mark.timeout(240)
 @pytest.mark.parametrize("heading", list(sections()))
 def test_documented_procedure_works_as_written(heading: str, tmp_path: Path) -> None:
@@ -55,7 +56,6 @@ def test_documented_procedure_works_as_written(heading: str, tmp_path: Path) -> 
         reader.close()
 
 
-@pytest.mark.release
 @pytest.mark.timeout(240)
 def test_a_continuous_backup_survives_a_rotation_of_the_ca(tmp_path: Path) -> None:
     deploy, *rotation = sections()["Rotating certificates"]

@@ -10,7 +10,7 @@ import shardkv
 from tests.support.processes import running, wait_for
 from tests.support.versions import RELEASES, version_of
 
-pytestmark = pytest.mark.release
+pytestmark = pytest.mark.long
 
 GET = "import shardkv, sys\nwith shardkv.open(sys.argv[1]) as kv: print(kv.get('key'))"
 

@@ -12,6 +12,8 @@ from shardkv import aio
 from shardkv.datadir.node_directory import NODES_FILE
 from tests.support.processes import Cluster, free_base_port, run, running, wait_for
 
+pytestmark = pytest.mark.long
+
 
 def beside(cluster: Cluster, copy: Path) -> subprocess.Popen[bytes]:
     """Run a node from a copy of a directory, on different ports."""
@@ -24,7 +26,6 @@ def beside(cluster: Cluster, copy: Path) -> subprocess.Popen[bytes]:
     return cluster.start_node(copy, *flags)
 
 
-@pytest.mark.release
 def test_second_instance_of_a_copied_node_exits(tmp_path: Path) -> None:
     """Otherwise both processes would vote as n3."""
 

@@ -3,8 +3,6 @@
 import subprocess
 import sys
 
-import pytest
-
 from tests.support.processes import Cluster, environment
 
 PROGRAM = """
@@ -19,7 +17,6 @@ for _ in range(12):
 """
 
 
-@pytest.mark.smoke
 def test_a_closed_client_reports_nothing_to_the_next_event_loop(cluster: Cluster) -> None:
     command = [sys.executable, "-c", PROGRAM, ",".join(cluster.endpoints)]
     ended = subprocess.run(command, capture_output=True, env=environment(), timeout=60, check=False)

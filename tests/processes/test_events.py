@@ -13,6 +13,8 @@ from shardkv.process import event_file
 from tests.support.cluster_operations import add_node
 from tests.support.processes import Cluster, running, wait_for
 
+pytestmark = pytest.mark.long
+
 
 def events(cluster: Cluster, at: str) -> list[dict[str, Any]]:
     """Return the events that one node has logged, excluding those of other nodes."""
@@ -26,7 +28,6 @@ def texts(cluster: Cluster, at: str) -> list[str]:
     return [event["text"] for event in events(cluster, at)]
 
 
-@pytest.mark.release
 def test_node_death_is_logged_on_time_without_a_viewer(tmp_path: Path) -> None:
     with running(tmp_path) as cluster:
         cluster.kill("n3")
@@ -45,7 +46,6 @@ def test_node_death_is_logged_on_time_without_a_viewer(tmp_path: Path) -> None:
         assert "n3 is not responding" in kept, "the log outlives the process"
 
 
-@pytest.mark.release
 def test_join_decision_and_migration_are_logged_without_a_viewer(tmp_path: Path) -> None:
     def saved(name: str) -> list[dict[str, Any]]:
         """Read a node's file, so that no request can cause an event."""

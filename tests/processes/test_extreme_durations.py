@@ -6,8 +6,9 @@ import shardkv
 from tests.support.durations import EXTREMES, foreign_errors
 from tests.support.processes import running
 
+pytestmark = pytest.mark.long
 
-@pytest.mark.release
+
 def test_no_call_raises_a_foreign_error(tmp_path):
     with running(tmp_path / "cluster", nodes=1, replicas=1) as cluster:
         for size, duration in EXTREMES.items():

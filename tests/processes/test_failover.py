@@ -9,7 +9,7 @@ import shardkv
 from tests.support import certs, proxied_cluster
 from tests.support.processes import Cluster, StatusPoller, replicas_in, run, running
 
-pytestmark = pytest.mark.release
+pytestmark = pytest.mark.long
 
 
 def election_timeout(seconds: int) -> dict[str, str]:

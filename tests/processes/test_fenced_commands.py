@@ -11,7 +11,7 @@ from tests.support.fenced_commands import WRITES
 from tests.support.internal_rows import ID, collection
 from tests.support.processes import running
 
-pytestmark = pytest.mark.release
+pytestmark = pytest.mark.long
 FULL = bytes(VALUE_BYTES_MAX)
 
 

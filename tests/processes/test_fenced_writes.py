@@ -7,7 +7,7 @@ from shardkv.client.txn.transactions import Transactions
 from tests.support.processes import running, wait_for
 from tests.support.thread_handoffs import hand_offs
 
-pytestmark = [pytest.mark.slow, pytest.mark.gate]
+pytestmark = pytest.mark.long
 
 
 def test_a_write_stays_fenced_when_its_shard_leaves_and_rejoins_the_locks_group(tmp_path):

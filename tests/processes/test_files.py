@@ -17,7 +17,7 @@ from labrpc.grpc import kv_pb2 as kv
 from labrpc.grpc.server.kv import KV_SERVICE
 from tests.support.processes import PROGRAM, Cluster, environment, running
 
-pytestmark = pytest.mark.release
+pytestmark = pytest.mark.long
 MIB = 1 << 20
 
 

@@ -19,7 +19,7 @@ from tests.support.certs import Authority, variables
 from tests.support.containers import Namespace
 from tests.support.processes import PROGRAM, environment, wait_for
 
-pytestmark = [pytest.mark.release, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(180)]
 
 BOUND, MAPPED = "127.0.0.1", "127.0.0.2"
 BASES = (7400, 7410, 7420)

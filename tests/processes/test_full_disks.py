@@ -1,4 +1,4 @@
-"""Tests that fill a separate real disk for each node under load. Run with `make ci-real`.
+"""Tests that fill a separate real disk for each node under load.
 
 Below the free-space watermark, a node leads no groups and rejects client writes. With no space
 left, it exits, and then restarts using the space freed by its ballast. Acknowledged writes remain
@@ -28,7 +28,8 @@ from tests.support.processes import Cluster, Seen, StatusPoller, leader_in, run,
 from tests.support.small_disk import SmallDisk, small_disk
 
 pytestmark = [
-    pytest.mark.real,
+    pytest.mark.long,
+    pytest.mark.timing,
     pytest.mark.skipif(os.geteuid() != 0, reason="mounting a disk of one's own takes root"),
 ]
 

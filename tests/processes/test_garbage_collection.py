@@ -29,7 +29,7 @@ from tests.support.processes import processes_naming, wait_for
 cluster = private_cluster.cluster
 
 pytestmark = [
-    pytest.mark.slow,
+    pytest.mark.long,
     pytest.mark.filterwarnings("error::pytest.PytestUnraisableExceptionWarning"),
     pytest.mark.filterwarnings("ignore:a file opened for writing was never closed"),
 ]
@@ -188,9 +188,18 @@ def iterator(kv: shardkv.Store, name: str) -> Iterator[HasEnded]:
         yield lambda: rows.gi_frame is None
 
 
-RESOURCES = [lock, lease, watch, unclosed_cache, text_writer] + [
-    pytest.param(resource, marks=pytest.mark.release)
-    for resource in (lock_released_early, unclosed_watch, cache, writer, reader, iterator)
+RESOURCES = [
+    lock,
+    lease,
+    watch,
+    unclosed_cache,
+    text_writer,
+    lock_released_early,
+    unclosed_watch,
+    cache,
+    writer,
+    reader,
+    iterator,
 ]
 
 
@@ -233,7 +242,7 @@ def test_collected_resource_ends_and_publishes_nothing(world: World, resource: A
 
 
 @pytest.mark.parametrize("thread", THREADS)
-@pytest.mark.parametrize("closes", [pytest.param(False, marks=pytest.mark.release), True])
+@pytest.mark.parametrize("closes", [False, True])
 def test_collected_store_releases_its_lock_and_lease_and_is_closed(
     world: World, thread: str, closes: bool
 ) -> None:
@@ -356,7 +365,6 @@ def test_directory_can_be_opened_right_after_the_drop(world: World, thread: str)
     assert kv.holder(world.name) is None
 
 
-@pytest.mark.release
 def test_dropped_shared_store_lets_its_node_exit(tmp_path: Path) -> None:
     in_cycle(shardkv.open(tmp_path))
     in_cycle(shardkv.open(tmp_path, shared=True))

@@ -26,6 +26,8 @@ from tests.support.processes import (
     wait_for,
 )
 
+pytestmark = pytest.mark.long
+
 SECONDS_MAX = 120.0
 SHARDS = 20
 PEAK_MAX = 1.10
@@ -48,7 +50,6 @@ def wait_for_shares(cluster: Cluster, wanted: dict[int, int]) -> None:
         time.sleep(1.0)
 
 
-@pytest.mark.release
 def test_new_nodes_get_shards_and_a_removed_group_is_not_rejoined(tmp_path: Path) -> None:
     """A group that an operator has removed must not be joined again automatically."""
     with running(tmp_path, shards=16) as cluster, shardkv.connect(cluster.endpoints) as kv:
@@ -85,7 +86,6 @@ def is_even(seen: Seen) -> bool:
     return held.total() == 3 * SHARDS and max(held.values()) <= PEAK_MAX * 3 * SHARDS / len(seen)
 
 
-@pytest.mark.release
 @pytest.mark.timeout(600)
 def test_transactions_stay_strictly_serializable_while_the_cluster_grows(tmp_path: Path) -> None:
     """A fourth and then a fifth node join, and each time a node is killed during rebalancing."""

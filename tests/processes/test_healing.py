@@ -29,6 +29,8 @@ from tests.support.processes import (
 from tests.support.small_disk import small_disk
 from tests.support.timeouts import Stopwatch
 
+pytestmark = pytest.mark.long
+
 GRACE = 5
 SETTINGS = {"SHARDKV_HEAL_GRACE_SECONDS": str(GRACE)}
 MIB = 1024 * 1024
@@ -75,7 +77,6 @@ def without(seen: Seen, gone: str, commits: dict[int, int]) -> bool:
     return True
 
 
-@pytest.mark.release
 @pytest.mark.parametrize("victim", ["the controller's leader", "another"])
 def test_permanently_lost_node_is_replaced_automatically(tmp_path: Path, victim: str) -> None:
     """Four nodes host three groups of three under load, and one node never returns."""
@@ -111,7 +112,6 @@ def pick(cluster: Cluster, leader: str) -> str:
     return max(cluster.nodes.keys() - {leader})
 
 
-@pytest.mark.release
 def test_disabled_healing_only_reports_problems(tmp_path: Path) -> None:
     async def scenario(cluster: Cluster, poller: StatusPoller) -> None:
         gone = pick(cluster, await poller.leader(0))
@@ -134,7 +134,6 @@ def test_disabled_healing_only_reports_problems(tmp_path: Path) -> None:
         run(main(cluster))
 
 
-@pytest.mark.release
 @pytest.mark.skipif(os.geteuid() != 0, reason="mounting a disk of one's own takes root")
 def test_full_disk_rejects_writes_until_space_is_freed(tmp_path: Path) -> None:
     """All three nodes share a 2 GiB disk. One then dies, and restarts by freeing its ballast."""
@@ -188,7 +187,6 @@ def test_full_disk_rejects_writes_until_space_is_freed(tmp_path: Path) -> None:
         run(scenario(cluster))
 
 
-@pytest.mark.release
 @pytest.mark.skipif(os.geteuid() != 0, reason="mounting a disk of one's own takes root")
 def test_a_node_with_a_full_disk_leads_nothing(tmp_path: Path) -> None:
     """Only this node sees the shared disk as full, because its watermark exceeds the free space."""
@@ -244,7 +242,6 @@ def slow_disk(pid: int, seconds: float) -> Iterator[None]:
         tracer.communicate()
 
 
-@pytest.mark.release
 def test_node_with_slow_disk_transfers_leadership(tmp_path: Path) -> None:
     """Each of the leader's syncs takes 3 s, three times the longest election timeout of 1 s."""
 

@@ -15,6 +15,8 @@ from shardkv.process import auto
 from shardkv.settings import sources
 from tests.support.processes import free_base_port, running, wait_for
 
+pytestmark = pytest.mark.long
+
 
 async def says(port: int) -> str:
     """Return the result of the gRPC health check on a client port."""
@@ -34,7 +36,6 @@ def is_ready(port: int) -> bool:
         return False
 
 
-@pytest.mark.release
 def test_grpc_and_http_agree_whether_a_node_is_ready(tmp_path: Path) -> None:
     with running(tmp_path) as cluster:
         port = cluster.base_port

@@ -9,6 +9,8 @@ from shardkv.common.version import __version__
 from tests.support.processes import ForkServer, is_running, wait_for
 from tests.support.progress import Progress
 
+pytestmark = pytest.mark.long
+
 
 def test_timed_out_command_does_not_leak_its_reply_to_the_next(tmp_path: Path) -> None:
     """Otherwise, after one timeout, every command would get the result of the previous one."""

@@ -23,7 +23,7 @@ from tests.support.hinted_nodes import HINTED_SETTINGS, hinted_key_counts
 from tests.support.processes import Cluster, Seen, run, running, wait_for
 from tests.support.proxy import Links
 
-pytestmark = [pytest.mark.release, pytest.mark.timeout(420)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(420)]
 
 
 def is_alone(seen: Seen, name: str) -> bool:
@@ -38,10 +38,7 @@ async def write_until_acknowledged(kv: AsyncStore, key: str, value: str | None) 
             return (await kv._internals.write_with_handoff(key, value)).kept_by
 
 
-@pytest.mark.patches  # `proxied_node.py` patches the node's connections
-@pytest.mark.parametrize(
-    ("most", "seconds"), [(40, 5), pytest.param(2000, 60, marks=pytest.mark.real)]
-)
+@pytest.mark.parametrize(("most", "seconds"), [(40, 5), (2000, 60)])
 def test_writes_on_both_sides_of_a_partition_are_not_lost(
     tmp_path: Path, most: int, seconds: float
 ) -> None:

@@ -15,6 +15,8 @@ from tests.support.hinted_nodes import HINTED_SETTINGS, hinted_key_counts
 from tests.support.processes import Cluster, running, wait_for
 from tests.support.versions import RELEASE_0_3, version_of
 
+pytestmark = pytest.mark.long
+
 ID = "0123456789abcdef"
 
 
@@ -34,7 +36,6 @@ def test_commands_on_a_prefix_include_its_siblings(cluster: Cluster, tmp_path: P
         assert kv.with_copies("old/basket/") == [b"old/basket/1", b"old/basket/{a}"]
 
 
-@pytest.mark.release
 def test_a_restricted_user_gets_all_siblings_or_an_error(tmp_path: Path) -> None:
     with running(tmp_path, groups=1, settings=HINTED_SETTINGS) as cluster:
         with shardkv.connect(cluster.endpoints) as kv:
@@ -89,7 +90,6 @@ def assert_delivered(cluster: Cluster) -> None:
         assert [sibling.value for sibling in kv.copies("cart/both")] == [b"ours"]
 
 
-@pytest.mark.release
 def test_hinted_writes_are_salvaged_from_a_node_whose_data_is_gone(
     tmp_path: Path, cluster: Cluster
 ) -> None:
@@ -107,7 +107,6 @@ def test_hinted_writes_are_salvaged_from_a_node_whose_data_is_gone(
             assert_delivered(ours)
 
 
-@pytest.mark.release
 def test_an_upgraded_node_delivers_what_0_3_hinted(tmp_path: Path) -> None:
     old = version_of(RELEASE_0_3, tmp_path / "old")
     settings = HINTED_SETTINGS | {"PYTHONPATH": str(tmp_path / "old")}
@@ -138,7 +137,6 @@ def test_an_upgraded_node_delivers_what_0_3_hinted(tmp_path: Path) -> None:
         assert_delivered(cluster)
 
 
-@pytest.mark.release
 def test_no_write_fails_during_a_rolling_restart(tmp_path: Path) -> None:
     written, errors, stop = [0], [], threading.Event()
 

@@ -27,7 +27,7 @@ from tests.support.hinted_ledger import HTTP, Ledger, Outcome, Write
 from tests.support.processes import Cluster, listens, run, running, wait_for
 from tests.support.proxy import Links
 
-pytestmark = [pytest.mark.real, pytest.mark.patches, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.long, pytest.mark.timing, pytest.mark.timeout(300)]
 
 SETTINGS = {"SHARDKV_KEEP_WRITES": "cart/", "SHARDKV_HEAL": "false"}
 FAULT_SECONDS = 45.0

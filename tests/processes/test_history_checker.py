@@ -16,6 +16,8 @@ from tests.support.history_checker import (
     check_register,
 )
 
+pytestmark = pytest.mark.long
+
 END = 1000.0
 
 

@@ -19,6 +19,8 @@ from shardkv.protocol.kv import KV
 from tests.support.http import series
 from tests.support.processes import Cluster, run, running, wait_for
 
+pytestmark = pytest.mark.long
+
 HOST = "127.0.0.1"
 IDLE = 3000
 DRIPPING = 100
@@ -113,7 +115,6 @@ async def until_closed(port: int, begin: bytes, drip: bytes = b"") -> bytes:
         transport.abort()
 
 
-@pytest.mark.release
 @pytest.mark.timeout(180)
 def test_idle_and_slow_connections_time_out_without_leaks(cluster: Cluster) -> None:
     """3,000 idle connections, and headers and bodies sent at one byte per second, must time out.
@@ -184,7 +185,6 @@ def test_idle_and_slow_connections_time_out_without_leaks(cluster: Cluster) -> N
 OCTETS = "application/octet-stream"
 
 
-@pytest.mark.release
 @pytest.mark.timeout(180)
 def test_random_disconnects_cause_no_duplicate_writes_or_leaks(cluster: Cluster) -> None:
     """Clients disconnect in the middle of a request, or before its response.
@@ -235,7 +235,6 @@ def test_random_disconnects_cause_no_duplicate_writes_or_leaks(cluster: Cluster)
 ACCEPT = {"Accept": OCTETS}
 
 
-@pytest.mark.release
 def test_log_is_json_and_contains_no_user_data(cluster: Cluster) -> None:
     """Canaries in values, names, headers, paths and frames must not reach the log (H4).
 

@@ -14,7 +14,7 @@ from shardkv import aio
 from tests.support.platforms import needs_linux
 from tests.support.processes import Cluster, run, running
 
-pytestmark = needs_linux("/proc")
+pytestmark = [pytest.mark.long, needs_linux("/proc")]
 
 MEASURE_SECONDS = 5.0
 MEMORY_BYTES_MAX = 100 * 1000 * 1000
@@ -41,7 +41,6 @@ async def used_a_little(cluster: Cluster) -> None:
         await poller.wait_caught_up()
 
 
-@pytest.mark.release
 def test_idle_node_uses_little_memory_and_cpu(tmp_path: Path) -> None:
     with running(tmp_path, groups=2, shards=64) as cluster:
         run(used_a_little(cluster))

@@ -11,6 +11,8 @@ from tests.support.internal_rows import raw_rows
 from tests.support.processes import Cluster
 from tests.support.redis_keys import Keys
 
+pytestmark = pytest.mark.long
+
 
 @pytest.mark.parametrize("options", [("--format", "csv"), ("--format", "jsonl"), ()])
 def test_keys_and_ttls_survive_an_export(cluster: Cluster, options: tuple[str, ...]) -> None:

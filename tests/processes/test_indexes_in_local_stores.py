@@ -12,6 +12,8 @@ import shardkv
 from tests.support.processes import PROGRAM, environment
 from tests.support.shared_stores import without_leftovers
 
+pytestmark = pytest.mark.long
+
 
 def indexes(store: Path, *words: str) -> dict:
     line = [*PROGRAM, "indexes", *words, "--json", "--endpoints", str(store)]

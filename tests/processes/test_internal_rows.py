@@ -10,7 +10,7 @@ from shardkv.util.text import unescaped
 from tests.support.internal_rows import EXAMPLES, selections_for
 from tests.support.processes import running
 
-pytestmark = pytest.mark.release
+pytestmark = pytest.mark.long
 FIELDS = {b"item:%d" % number: b"v" * 50 for number in range(2000)}
 
 

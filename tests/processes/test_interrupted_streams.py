@@ -20,7 +20,7 @@ from labrpc.grpc import kv_pb2 as pb
 from tests.support.auth_setup import add_user, as_ops, protect
 from tests.support.processes import listens, running, wait_for
 
-pytestmark = [pytest.mark.release, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(240)]
 
 # Both are much larger than the buffers of a socket, so the node waits for a paused consumer.
 KEYS = 48

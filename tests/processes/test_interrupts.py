@@ -16,6 +16,8 @@ from tests.support.platforms import needs_linux
 from tests.support.processes import PROGRAM, Cluster, environment
 from tests.support.timeouts import Stopwatch
 
+pytestmark = pytest.mark.long
+
 
 @pytest.mark.parametrize(
     ("command", "said"),

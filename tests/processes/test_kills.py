@@ -29,11 +29,12 @@ from tests.support.processes import (
     wait_for,
 )
 
+pytestmark = pytest.mark.long
+
 SERVICE_GAP_SECONDS_MAX = 2.0
 """The limit on the median outage over a few leader kills."""
 
 
-@pytest.mark.release
 def test_repeated_leader_kills_under_load_lose_no_write(tmp_path: Path) -> None:
     async def scenario(cluster: Cluster) -> list[float]:
         gaps = []
@@ -57,7 +58,6 @@ def test_repeated_leader_kills_under_load_lose_no_write(tmp_path: Path) -> None:
     assert statistics.median(gaps) < SERVICE_GAP_SECONDS_MAX
 
 
-@pytest.mark.release
 def test_repeated_full_cluster_kills_under_load_lose_no_write(tmp_path: Path) -> None:
     """`up` is killed too. It restarts without flags, and the clerks continue where they stopped."""
 
@@ -75,7 +75,6 @@ def test_repeated_full_cluster_kills_under_load_lose_no_write(tmp_path: Path) ->
         run(scenario(cluster))
 
 
-@pytest.mark.release
 def test_a_minority_answers_no_read_and_no_write(tmp_path: Path) -> None:
     async def scenario(cluster: Cluster) -> None:
         async with cluster.status_poller() as poller, aio.connect(cluster.endpoints) as clerk:
@@ -139,7 +138,6 @@ async def ask_directly(cluster: Cluster, name: str, key: bytes) -> list[Status]:
     return statuses
 
 
-@pytest.mark.release
 def test_the_nodes_end_when_up_is_killed_and_up_resumes(tmp_path: Path) -> None:
     async def write(cluster: Cluster) -> None:
         async with aio.connect(cluster.endpoints) as clerk:
@@ -165,7 +163,6 @@ def test_the_nodes_end_when_up_is_killed_and_up_resumes(tmp_path: Path) -> None:
         run(check(cluster))
 
 
-@pytest.mark.release
 def test_up_stops_cleanly_on_signals_and_sigterm_transfers_leadership(
     tmp_path: Path,
 ) -> None:

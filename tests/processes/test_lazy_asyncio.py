@@ -14,6 +14,8 @@ from tests.support.auth_setup import add_user, protect
 from tests.support.ports import free_port
 from tests.support.processes import SOON, Cluster, run, running
 
+pytestmark = pytest.mark.long
+
 cluster = private_cluster.cluster
 
 
@@ -70,7 +72,6 @@ def test_any_call_can_be_the_first(cluster: Cluster) -> None:
     assert errors_of_first_calls(cluster.endpoints, calls, timeout=SOON) == dict.fromkeys(calls)
 
 
-@pytest.mark.release
 def test_a_call_that_cannot_connect_has_a_definite_outcome() -> None:
     address = f"127.0.0.1:{free_port()}"
 

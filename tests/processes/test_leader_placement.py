@@ -14,6 +14,8 @@ import pytest
 from shardkv import aio
 from tests.support.processes import Cluster, run, running
 
+pytestmark = pytest.mark.long
+
 CLIENTS = 10
 PUTS = 3_000
 TIMES_MAX = 1.2
@@ -57,7 +59,6 @@ async def cost_of_puts(cluster: Cluster) -> Cost:
     return Cost(*[(now - then) / PUTS for now, then in zip(after, before, strict=True)])
 
 
-@pytest.mark.release
 def test_four_groups_share_messages_and_fsyncs(tmp_path: Path) -> None:
     with running(tmp_path / "one", groups=1, shards=16) as cluster:
         one = run(cost_of_puts(cluster))

@@ -17,7 +17,7 @@ from shardkv.errors import PermissionDenied
 from tests.support.auth_setup import add_user, as_ops, protect
 from tests.support.processes import Cluster, running
 
-pytestmark = pytest.mark.release
+pytestmark = pytest.mark.long
 
 DATA = Random(1).randbytes(1_200_000)
 KEYS = [f"web/{number}" for number in range(16)]

@@ -12,7 +12,7 @@ from tests.support.cluster_operations import fetch
 from tests.support.processes import environment, running
 from tests.support.versions import RELEASES, version_of
 
-pytestmark = [pytest.mark.slow, pytest.mark.gate]
+pytestmark = pytest.mark.long
 
 LISTER = """
 import asyncio, sys, shardkv

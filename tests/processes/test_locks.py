@@ -15,7 +15,8 @@ from labrpc.system.processes import running_processes
 from shardkv.cli.supervisor import descendants
 from tests.support.platforms import needs_linux
 from tests.support.processes import PROGRAM, Cluster, environment, wait_for
-from tests.support.seeds import some
+
+pytestmark = pytest.mark.long
 
 
 def locked(cluster: Cluster, *words: str) -> "subprocess.Popen[str]":
@@ -108,23 +109,20 @@ def test_child_command_options_require_a_double_dash(cluster: Cluster) -> None:
     assert "directory/missing: No such file" in long_path.err
 
 
-@pytest.mark.parametrize(("script", "status"), some([("exit 7", 7), ("kill -9 $$", 137)]))
+@pytest.mark.parametrize(("script", "status"), [("exit 7", 7), ("kill -9 $$", 137)])
 def test_lock_returns_the_exit_status_of_its_command(
     cluster: Cluster, script: str, status: int
 ) -> None:
     assert cluster.cli("lock", "status", "--", "sh", "-c", script).status == status
 
 
-@pytest.mark.release
 @pytest.mark.parametrize(
     ("number", "status"),
-    some(
-        [
-            (signal.SIGTERM, 128 + signal.SIGTERM),
-            (signal.SIGINT, -signal.SIGINT),  # otherwise a shell would continue its loop
-            (signal.SIGHUP, 128 + signal.SIGHUP),
-        ]
-    ),
+    [
+        (signal.SIGTERM, 128 + signal.SIGTERM),
+        (signal.SIGINT, -signal.SIGINT),  # otherwise a shell would continue its loop
+        (signal.SIGHUP, 128 + signal.SIGHUP),
+    ],
 )
 def test_terminated_waiter_leaves_the_queue(cluster: Cluster, number: int, status: int) -> None:
     """Otherwise its claim would stay for a TTL, and others would wait for a dead process."""
@@ -170,7 +168,7 @@ exec timeout 600 sleep 607
 
 @pytest.mark.parametrize(
     "end",
-    some([signal.SIGKILL, None, signal.SIGTERM, signal.SIGHUP, signal.SIGINT], quick=2),
+    [signal.SIGKILL, None, signal.SIGTERM, signal.SIGHUP, signal.SIGINT],
     ids=lambda end: "lost" if end is None else end.name,
 )
 @needs_linux("/proc")
@@ -369,7 +367,6 @@ def test_all_writes_are_fenced_after_the_lock_is_lost(cluster: Cluster) -> None:
     assert cluster.cli("files", "ls", "late-").out == b""
 
 
-@pytest.mark.release
 def test_script_holding_a_lock_can_write_keys_files_and_ttls(cluster: Cluster) -> None:
     source = cluster.directory / "kinds"
     source.mkdir()
@@ -386,7 +383,6 @@ def test_script_holding_a_lock_can_write_keys_files_and_ttls(cluster: Cluster) -
     assert 50 < float(cluster.cli("expire", "kinds/short").out) <= 60
 
 
-@pytest.mark.release
 def test_lease_keeps_its_key_while_the_command_runs(cluster: Cluster) -> None:
     """The lease restores a deleted key, but does not overwrite another client's value."""
     command = [*PROGRAM, "lease", "web/7", "here", "--ttl", "5", "--", "sleep", "60"]

@@ -1,4 +1,4 @@
-"""Long fault injection tests on real processes, numbered by scenario. Run with `make ci-real`.
+"""Long fault injection tests on real processes, numbered by scenario.
 
 Each test runs for about 30 seconds under heavy load and then checks the client history: it is
 linearizable (C1), no write is applied twice (C3), and no acknowledged write is lost (C8). Shorter
@@ -28,7 +28,7 @@ from tests.support.load import Load
 from tests.support.processes import Cluster, StatusPoller, longest_log, run, running, wait_for
 from tests.support.shard_moves import Operator
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.long, pytest.mark.timing]
 
 FOR_SECONDS = 24.0
 KILL_EVERY_SECONDS = 3.0

@@ -18,7 +18,7 @@ from bench.failover import PORTS_PER_NODE, stopped
 from tests.support.processes import ROOT, Cluster, environment, running, wait_for
 from tests.support.redis_gateways import gateway, is_served
 
-pytestmark = pytest.mark.release
+pytestmark = pytest.mark.long
 
 both_transports = pytest.mark.parametrize("direct", ["true", "false"], ids=["direct", "grpc"])
 

@@ -10,14 +10,13 @@ from tests.support.auth_setup import add_user, protect
 from tests.support.cluster_operations import ctl, http_nodes, status
 from tests.support.processes import Cluster, running, wait_for
 
-pytestmark = pytest.mark.release
+pytestmark = pytest.mark.long
 
 
 def budgets(cluster: Cluster) -> dict[str, Any]:
     return {node["node"]: node["move_budget_percent"] for node in status(cluster)["nodes"]}
 
 
-@pytest.mark.gate
 def test_the_budget_is_set_shown_authorized_and_audited(tmp_path: Path) -> None:
     with running(tmp_path) as cluster:
         cluster.wait_until_healthy()

@@ -15,7 +15,7 @@ from tests.support.load import Load
 from tests.support.processes import Cluster, Seen, StatusPoller, run, running, wait_for
 from tests.support.shard_moves import is_settled
 
-pytestmark = pytest.mark.patches  # `crashing_node.py` patches the group's state machine
+pytestmark = pytest.mark.long
 
 SHARDS = 8
 STEPS = [
@@ -54,7 +54,6 @@ def settled_in(number: int) -> Callable[[Seen], bool]:
     return lambda seen: is_settled(seen, number)
 
 
-@pytest.mark.release
 def test_either_leader_is_killed_at_each_step_of_a_migration(tmp_path: Path) -> None:
     """M1, M2 on real processes: no write is lost or duplicated, and every migration completes."""
     dooms = tmp_path / "dooms"

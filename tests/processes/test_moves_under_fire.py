@@ -14,12 +14,13 @@ from tests.support.processes import (
 )
 from tests.support.shard_moves import SHARDS, Operator
 
+pytestmark = pytest.mark.long
+
 BALLAST_ROWS = 120
 BALLAST_BYTES = 40_000
 """The size of each filler row, so that a shard migration takes noticeable time."""
 
 
-@pytest.mark.release
 def test_shard_migration_survives_leader_and_full_cluster_kills(tmp_path: Path) -> None:
     async def scenario(cluster: Cluster) -> None:
         async with cluster.status_poller() as poller, Load(cluster.endpoints) as load:

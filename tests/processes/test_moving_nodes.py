@@ -27,6 +27,8 @@ from tests.support.processes import (
     running,
 )
 
+pytestmark = pytest.mark.long
+
 GAP_SECONDS_MAX = 0.3
 """The longest that a client may wait for a response during a rolling restart."""
 HAND_OVER_SECONDS_MAX = 0.2
@@ -61,7 +63,6 @@ async def holds(poller: StatusPoller, name: str, gids: list[int]) -> None:
     await poller.until(so, f"{name} holds groups {gids}")
 
 
-@pytest.mark.release
 @pytest.mark.timeout(180)
 def test_a_dead_node_with_a_lost_disk_is_replaced_under_load(tmp_path: Path) -> None:
     async def scenario(cluster: Cluster) -> None:
@@ -118,7 +119,6 @@ def without(cluster: Cluster, name: str) -> None:
     assert cluster.cli("status").status == 0
 
 
-@pytest.mark.release
 @pytest.mark.timeout(180)
 def test_interrupted_node_replacement_completes_when_retried(
     tmp_path: Path,
@@ -148,7 +148,6 @@ def test_interrupted_node_replacement_completes_when_retried(
         run(scenario(cluster), seconds=150)
 
 
-@pytest.mark.release
 @pytest.mark.timeout(180)
 def test_all_nodes_are_restarted_one_by_one_under_load(tmp_path: Path) -> None:
     """On SIGTERM, a node transfers leadership, finishes requests in flight and exits with 0.
@@ -209,7 +208,6 @@ def handed_over(node: Node) -> tuple[int, float]:
     return int(facts["groups"]), float(facts["seconds"])
 
 
-@pytest.mark.release
 @pytest.mark.timeout(180)
 def test_node_removed_while_down_drops_its_data_on_restart(
     tmp_path: Path,
@@ -263,7 +261,6 @@ def test_node_removed_while_down_drops_its_data_on_restart(
         run(scenario(cluster), seconds=150)
 
 
-@pytest.mark.release
 @pytest.mark.timeout(180)
 def test_cluster_stays_reachable_after_every_node_is_replaced(tmp_path: Path) -> None:
     """n4 to n6 replace n1 to n3, including in the controller.
@@ -301,7 +298,6 @@ def test_cluster_stays_reachable_after_every_node_is_replaced(tmp_path: Path) ->
         run(scenario(cluster), seconds=150)
 
 
-@pytest.mark.release
 @pytest.mark.timeout(180)
 def test_concurrent_membership_changes_are_serialized(tmp_path: Path) -> None:
     """Conflicting changes to the same replicas each succeed or are refused, and none hangs."""

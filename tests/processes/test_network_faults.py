@@ -1,8 +1,7 @@
 """Tests for one-way and partial partitions and for slow or broken links, under load.
 
 These are real-process scenarios 3 to 6. Each link goes through a proxy, so the tests do not need
-root. The short versions are part of the default test run. `make ci-real` runs those marked `real`,
-which use more operations and cycles.
+root. The long version of each test has more operations and cycles.
 """
 
 import asyncio
@@ -21,11 +20,11 @@ Scenario = Callable[[Cluster, StatusPoller, Links, Load, int, int], Coroutine[An
 SHORT = (1, 120)
 LONG = (2, 1200)
 """Cycles, and acknowledged operations in each state of the network."""
-pytestmark = pytest.mark.patches  # `proxied_node.py` patches the node's connections
+pytestmark = pytest.mark.long
 
 LENGTHS = [
     pytest.param(*SHORT, id="short"),
-    pytest.param(*LONG, id="long", marks=pytest.mark.real),
+    pytest.param(*LONG, id="long"),
 ]
 
 
@@ -83,7 +82,6 @@ async def one_way(
         await poller.wait_caught_up(60)
 
 
-@pytest.mark.release
 @pytest.mark.parametrize(("cycles", "operations"), LENGTHS)
 def test_a_leader_that_is_cut_off_one_way_is_replaced(
     tmp_path: Path, cycles: int, operations: int
@@ -110,7 +108,6 @@ async def load_leader(poller: StatusPoller) -> str:
     return await poller.leader(1)
 
 
-@pytest.mark.release
 @pytest.mark.parametrize(("cycles", "operations"), LENGTHS)
 def test_five_nodes_keep_a_stable_leader_in_a_partial_partition(
     tmp_path: Path, cycles: int, operations: int

@@ -17,11 +17,7 @@ from tests.support.certs import Authority, variables
 from tests.support.platforms import needs_linux
 from tests.support.processes import ROOT, environment, free_base_port, run_program, wait_for
 
-pytestmark = [
-    pytest.mark.release,
-    pytest.mark.timeout(280),
-    needs_linux("several loopback addresses"),
-]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(280), needs_linux("several loopback addresses")]
 
 
 class Hosts:

@@ -12,7 +12,7 @@ from tests.support.cluster_operations import ctl, fetch, http_nodes, status
 from tests.support.processes import Cluster, running, wait_for
 from tests.support.versions import RELEASE_0_3, version_of
 
-pytestmark = pytest.mark.release
+pytestmark = pytest.mark.long
 
 
 def voters(cluster: Cluster) -> list[list[str]]:

@@ -10,7 +10,7 @@ from tests.support.long_series import write_long_series
 from tests.support.platforms import needs_linux
 from tests.support.processes import PROGRAM, environment, run_program
 
-pytestmark = pytest.mark.release
+pytestmark = pytest.mark.long
 AT = "--at=2027-03-01T02:00:12Z"
 
 

@@ -12,7 +12,7 @@ from tests.support.cluster_operations import bootstrapped_by
 from tests.support.processes import ROOT, Cluster, environment, running, wait_for
 from tests.support.versions import RELEASES, version_of
 
-pytestmark = pytest.mark.release
+pytestmark = pytest.mark.long
 
 OPERATIONS = """
 import asyncio, sys

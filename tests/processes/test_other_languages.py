@@ -8,10 +8,11 @@ import pytest
 
 from tests.support.processes import ROOT, Cluster
 
+pytestmark = pytest.mark.long
+
 PACKAGES = ("@grpc/grpc-js", "@grpc/proto-loader")
 
 
-@pytest.mark.release
 @pytest.mark.skipif(shutil.which("npm") is None, reason="no npm here")
 def test_a_client_in_javascript(tmp_path: Path) -> None:
     install = ["npm", "install", "--silent", "--no-fund", "--no-audit", *PACKAGES]

@@ -14,6 +14,8 @@ from tests.support.certs import Authority, variables
 from tests.support.platforms import imitating
 from tests.support.processes import ROOT, Cluster, environment, running
 
+pytestmark = pytest.mark.long
+
 cluster = private_cluster.cluster
 
 CLIENT_CHECK = str(ROOT / "tests/platforms/client_check.py")
@@ -50,7 +52,6 @@ def test_the_windows_client_works(cluster: Cluster) -> None:
     check_client("win32", cluster)
 
 
-@pytest.mark.release
 @pytest.mark.parametrize("direct", ["true", "false"])
 def test_the_windows_client_works_with_tls_a_token_and_a_dead_node(
     direct: str, tmp_path: Path
@@ -103,7 +104,6 @@ def test_the_fixtures_say_that_they_need_wsl_on_windows(tmp_path: Path) -> None:
     assert done.stdout.count("needs WSL") == 3, done
 
 
-@pytest.mark.release
 def test_a_cluster_works_on_macos_through_a_restart(tmp_path: Path) -> None:
     with running(tmp_path, settings=imitating("darwin")) as cluster:
         assert cluster.cli("put", "kept", "1").status == 0
@@ -114,7 +114,6 @@ def test_a_cluster_works_on_macos_through_a_restart(tmp_path: Path) -> None:
         assert cluster.cli("get", "kept").out.strip() == b"1"
 
 
-@pytest.mark.release
 def test_the_fixtures_and_the_labs_work_on_macos(tmp_path: Path) -> None:
     (tmp_path / "test_project.py").write_text(PROJECT_TESTS)
 

@@ -17,6 +17,8 @@ from shardkv import aio
 from shardkv.errors import OutcomeUnknown, Unavailable
 from tests.support.processes import PROGRAM, Cluster, ForkServer, environment, running
 
+pytestmark = pytest.mark.long
+
 SAID = "1 of 3 nodes is responding, but a quorum needs 2: start n1 or n3 "
 
 
@@ -44,7 +46,6 @@ async def errors_of(endpoint: str) -> list[str]:
     return found
 
 
-@pytest.mark.release
 def test_all_commands_name_the_missing_nodes(tmp_path: Path) -> None:
     with running(tmp_path) as cluster:
         for name in ("n1", "n3"):
@@ -76,7 +77,6 @@ def test_all_commands_name_the_missing_nodes(tmp_path: Path) -> None:
             assert status == 3 and err.endswith("start them (shardkv up --data ./data)\n"), err
 
 
-@pytest.mark.release
 def test_suggested_command_restores_quorum(tmp_path: Path) -> None:
     with running(tmp_path) as cluster, shardkv.connect(cluster.endpoints) as kv:
         kv.put("a", "1")
@@ -97,7 +97,6 @@ def test_suggested_command_restores_quorum(tmp_path: Path) -> None:
             again.wait()
 
 
-@pytest.mark.release
 def test_ctl_wait_can_start_before_any_node_responds(tmp_path: Path) -> None:
     with running(tmp_path) as cluster:
         cluster.crash()
@@ -141,7 +140,6 @@ def test_cluster_with_a_custom_data_directory_is_found(tmp_path: Path) -> None:
         assert run_cli(cluster, "put", "a", "1") == (0, "")
 
 
-@pytest.mark.release
 def test_command_with_a_timeout_waits_for_a_node_to_start(tmp_path: Path) -> None:
     with running(tmp_path, nodes=1, replicas=1) as cluster, closing(ForkServer(tmp_path)) as shell:
         assert shell.run("put", "a", "1", "--endpoints", cluster.endpoints[0]).status == 0

@@ -4,8 +4,9 @@ import pytest
 
 from tests.support.processes import running
 
+pytestmark = pytest.mark.long
 
-@pytest.mark.release
+
 def test_hot_fails_if_a_node_does_not_report_its_traffic(tmp_path):
     with running(tmp_path, groups=1) as cluster:
         assert cluster.cli("hot").status == 0

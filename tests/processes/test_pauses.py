@@ -16,11 +16,12 @@ from tests.support.history_checker import Operation
 from tests.support.load import Load
 from tests.support.processes import Cluster, run, running
 
+pytestmark = pytest.mark.long
+
 PAUSE_SECONDS = 10.0
 KEYS = [b"list 0", b"list 1", b"register 0", b"register 1"]
 
 
-@pytest.mark.release
 def test_a_leader_paused_for_ten_seconds_serves_no_stale_read_and_loses_no_write(
     tmp_path: Path,
 ) -> None:

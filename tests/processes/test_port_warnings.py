@@ -11,6 +11,8 @@ import pytest
 from labrpc.grpc import kv_pb2
 from tests.support.processes import running, wait_for
 
+pytestmark = pytest.mark.long
+
 NODE = """
 import resource, sys
 resource.setrlimit(resource.RLIMIT_NOFILE, (1024, 1024))
@@ -20,7 +22,6 @@ main()
 OPTIONS = [("grpc.enable_http_proxy", 0), ("grpc.use_local_subchannel_pool", 1)]
 
 
-@pytest.mark.release
 def test_idle_connections_leave_room_for_operators_who_are_warned(tmp_path):
     with running(tmp_path / "cluster", nodes=1, replicas=1) as cluster, ExitStack() as stack:
         cluster.kill("n1")

@@ -13,7 +13,7 @@ from tests.support.processes import Cluster, environment, free_base_port, wait_f
 from tests.support.redis_gateways import gateway
 from tests.support.versions import RELEASES, version_of
 
-pytestmark = pytest.mark.release
+pytestmark = pytest.mark.long
 VIDEO = Random(1).randbytes(1_500_000)
 
 

@@ -17,7 +17,7 @@ from tests.support.processes import PROGRAM, SOON, Cluster, environment, wait_fo
 from tests.support.promotion import follow_procedure, separate_machines
 from tests.support.versions import RELEASE_0_7, version_of
 
-pytestmark = [pytest.mark.release, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(240)]
 
 FILE = bytes(range(256)) * 6000
 HEALTHY = Command("shardkv ctl wait --redundant", ("...", "every group is healthy"))
@@ -159,7 +159,6 @@ def test_a_store_that_0_7_promoted_is_refused_and_still_runs_as_a_node(cluster: 
     wait_until_redundant(cluster)
 
 
-@pytest.mark.gate
 def test_a_store_that_ran_as_a_single_node_can_move_and_still_opens(cluster: Cluster) -> None:
     store = cluster.directory / "store"
     version = fill(store)

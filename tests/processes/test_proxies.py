@@ -20,11 +20,7 @@ from tests.support.platforms import needs_linux
 from tests.support.ports import free_base_port
 from tests.support.processes import PROGRAM, ROOT, environment, listens, run_program, wait_for
 
-pytestmark = [
-    pytest.mark.release,
-    pytest.mark.timeout(240),
-    needs_linux("several loopback addresses"),
-]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(240), needs_linux("several loopback addresses")]
 
 NODES = (1, 2, 3)
 MANUAL = (ROOT / "docs/deployment.md").read_text().split("\n## Proxies\n")[1].split("\n## ")[0]

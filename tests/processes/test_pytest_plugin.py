@@ -17,6 +17,8 @@ from shardkv.testing import LocalCluster
 from tests.support.processes import ROOT, environment, listens, wait_for
 from tests.support.small_disk import small_disk
 
+pytestmark = pytest.mark.long
+
 
 def run_pytest(directory, source, *arguments, **env):
     (directory / "test_app.py").write_text(source)
@@ -49,7 +51,6 @@ def test_modules():
     assert "1 passed" in run_pytest(tmp_path, source)
 
 
-@pytest.mark.release
 def test_pytest_does_not_rewrite_the_installed_packages(tmp_path):
     """The metadata lists source files, as that of a wheel does and an editable install does not."""
     metadata = tmp_path / "installed-1.dist-info"
@@ -88,7 +89,6 @@ def test_store(shardkv_store, run):
     assert "2 passed" in run_pytest(tmp_path, source)
 
 
-@pytest.mark.release
 def test_the_documented_tests_pass_despite_production_settings(tmp_path):
     section = (ROOT / "docs/app-testing.md").read_text().partition("## Ordinary tests")[2]
     (source,) = [
@@ -100,7 +100,6 @@ def test_the_documented_tests_pass_despite_production_settings(tmp_path):
     assert "2 passed" in run_pytest(tmp_path, source, **production)
 
 
-@pytest.mark.release
 def test_a_cluster_survives_kills_and_cleans_up():
     async def kill_from_a_coroutine(cluster):
         async with shardkv.aio.connect(cluster.endpoints) as kv:
@@ -135,7 +134,6 @@ def test_a_cluster_survives_kills_and_cleans_up():
         cluster.restart("n1")
 
 
-@pytest.mark.release
 def test_the_nodes_exit_when_the_test_process_is_killed(tmp_path):
     program = (
         "import sys; from shardkv.testing import LocalCluster; "
@@ -172,7 +170,6 @@ def test_a_directory_with_other_files_is_left_alone(tmp_path):
     assert [path.name for path in tmp_path.iterdir()] == ["notes.txt"]
 
 
-@pytest.mark.release
 @pytest.mark.skipif(os.geteuid() != 0, reason="mounting a disk requires root")
 def test_a_cluster_accepts_writes_on_a_nearly_full_disk(tmp_path):
     with small_disk(tmp_path, 2048 * MIB) as disk:
@@ -256,7 +253,6 @@ def test_clients_of_the_real_store(FIXTURE):
 """
 
 
-@pytest.mark.release
 @pytest.mark.parametrize("fixture", ["shardkv_store", "shardkv_cluster"])
 @pytest.mark.parametrize("is_directory", [False, True])
 def test_a_test_cannot_reach_the_store_of_the_environment(fixture, is_directory, tmp_path):
@@ -273,7 +269,6 @@ def test_a_test_cannot_reach_the_store_of_the_environment(fixture, is_directory,
         assert [(row.key, row.value) for row in real.list(values=True)] == [(b"key", b"real")]
 
 
-@pytest.mark.release
 def test_the_stores_that_tests_create_stay_usable(tmp_path):
     source = """
 import pytest, shardkv, shardkv.testing

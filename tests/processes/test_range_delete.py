@@ -9,7 +9,7 @@ import shardkv
 from labrpc.grpc import kv_pb2 as pb
 from tests.support.processes import Cluster
 
-pytestmark = pytest.mark.release
+pytestmark = pytest.mark.long
 
 
 def fill(cluster: Cluster, prefix: str, count: int) -> None:

@@ -15,6 +15,8 @@ from simulator.range_workload import CLIENTS, RangeWorkload
 from tests.support.processes import Cluster, run, running
 from tests.support.shard_moves import SHARDS, Operator
 
+pytestmark = pytest.mark.long
+
 
 async def wait_for_calls(clients: RangeWorkload, calls: int = 100) -> None:
     goal = clients.succeeded.total() + calls
@@ -23,7 +25,6 @@ async def wait_for_calls(clients: RangeWorkload, calls: int = 100) -> None:
             await asyncio.sleep(0.05)
 
 
-@pytest.mark.release
 def test_listings_are_serializable_while_leaders_die_and_shards_move(tmp_path: Path) -> None:
     async def scenario(cluster: Cluster) -> None:
         async with cluster.status_poller() as poller, AsyncExitStack() as stack:

@@ -111,7 +111,6 @@ async def depose(cluster: Cluster, poller: StatusPoller, links: Links, search: S
         await poller.wait_caught_up(60)
 
 
-@pytest.mark.smoke
 @pytest.mark.skipif(not hasattr(time, "CLOCK_BOOTTIME"), reason="only Linux has this clock")
 def test_lease_clock_counts_the_time_suspended(monkeypatch: pytest.MonkeyPatch) -> None:
     after_a_suspend = {time.CLOCK_MONOTONIC: 10.0, time.CLOCK_BOOTTIME: 70.0}
@@ -124,8 +123,7 @@ def test_lease_clock_counts_the_time_suspended(monkeypatch: pytest.MonkeyPatch) 
     assert (options.enabled, reading) == (False, 70.0)
 
 
-@pytest.mark.release
-@pytest.mark.patches  # `proxied_node.py` patches the node's connections
+@pytest.mark.long
 def test_no_stale_read_under_leases_when_the_leader_is_replaced(tmp_path: Path) -> None:
     async def scenario(cluster: Cluster) -> None:
         async with through_proxies(cluster) as links, cluster.status_poller() as poller:

@@ -121,6 +121,7 @@ def newcomer(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Newcomer]:
         person.cluster.close()
 
 
+@pytest.mark.long
 def test_make_test_and_make_demo_targets_exist() -> None:
     words = [command.split() for command, _ in commands(section("Run the tests"))]
 
@@ -133,7 +134,6 @@ def test_make_test_and_make_demo_targets_exist() -> None:
         )
 
 
-@pytest.mark.smoke
 def test_quick_start_commands_work(newcomer: Newcomer) -> None:
     lines = list(commands(section("Quick start")))
     assert [line for line, _ in lines[:2]] == ["make", ".venv/bin/shardkv up"]
@@ -145,6 +145,7 @@ def test_quick_start_commands_work(newcomer: Newcomer) -> None:
     assert len(lines) == len(START) + 2
 
 
+@pytest.mark.long
 def test_a_new_and_a_resumed_cluster_are_healthy_and_print_no_error(tmp_path: Path) -> None:
     with closing(Cluster(tmp_path)) as cluster:
         for _ in ("new", "resumed"):
@@ -159,10 +160,11 @@ def test_a_new_and_a_resumed_cluster_are_healthy_and_print_no_error(tmp_path: Pa
             assert without_progress == "starting 3 nodes in ./data ...\n"
 
 
-@pytest.mark.release
+@pytest.mark.long
+@pytest.mark.timing
 @pytest.mark.timeout(900)
 def test_the_demo_succeeds_and_prints_no_error() -> None:
-    """The demo needs every core, so the gate runs this test by itself."""
+    """The demo needs every core, so no other test may run beside it."""
     done = subprocess.run(
         [*PROGRAM, "demo", f"--base-port={free_base_port(6)}"],
         env=environment(),
@@ -176,10 +178,11 @@ def test_the_demo_succeeds_and_prints_no_error() -> None:
     assert done.stdout.endswith("nothing lost, nothing duplicated\n")
 
 
+@pytest.mark.long
 def test_the_install_command_is_the_one_that_is_tested() -> None:
     installed = next(commands(section("Use it in your project")))[0]
 
-    assert installed == 'pip install "git+file://$PWD"', "`.ci/pythons` installs a clone"
+    assert installed == 'pip install "git+file://$PWD"', "`.ci/install` installs a clone"
 
 
 def example(call: str) -> str:
@@ -189,6 +192,7 @@ def example(call: str) -> str:
     return program
 
 
+@pytest.mark.long
 def test_the_examples_differ_only_in_how_they_get_the_store() -> None:
     embedded, cluster = (
         re.sub(r"  # .*|shardkv\.\w+\(.*?\)", "", example(call))
@@ -198,6 +202,7 @@ def test_the_examples_differ_only_in_how_they_get_the_store() -> None:
     assert embedded == cluster
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("call", ["shardkv.open(", "shardkv.connect("])
 def test_python_example_runs(newcomer: Newcomer, call: str) -> None:
     done = subprocess.run(
@@ -212,9 +217,8 @@ def test_python_example_runs(newcomer: Newcomer, call: str) -> None:
     assert (done.returncode, done.stdout, done.stderr) == (0, b"b'Ada'\n", b"")
 
 
-@pytest.mark.release
+@pytest.mark.long
 @pytest.mark.timeout(240)
-@pytest.mark.gate
 def test_common_operations_commands_work(newcomer: Newcomer) -> None:
     """n7 is a node that has already joined, as on the page about replacing a node."""
     cluster = newcomer.cluster
@@ -236,9 +240,8 @@ def test_common_operations_commands_work(newcomer: Newcomer) -> None:
     assert n7.wait(SOON) == 0
 
 
-@pytest.mark.release
+@pytest.mark.long
 @pytest.mark.timeout(240)
-@pytest.mark.gate
 def test_lab_commands_run(newcomer: Newcomer) -> None:
     lines = [line for line, _ in commands(section("Run the tests", "docs/labs.md"))]
     for line in lines:

@@ -15,7 +15,6 @@ def listed_rows(cluster: Cluster, prefix: str) -> list[dict[str, Any]]:
     return [json.loads(line) for line in listed.out.splitlines()]
 
 
-@pytest.mark.smoke
 def test_export_and_import_round_trip(cluster: Cluster, tmp_path: Path) -> None:
     """Import, list and export files, import the export under another prefix, and list again."""
     site = tmp_path / "site"
@@ -55,14 +54,12 @@ def test_export_and_import_round_trip(cluster: Cluster, tmp_path: Path) -> None:
     assert cluster.cli("list", "cut/").out == b""
 
 
-@pytest.mark.smoke
 def test_get_returns_written_value_at_each_consistency_level(cluster: Cluster) -> None:
     assert cluster.cli("put", "greeting", "hello").status == 0
     for how in (["linearizable"], ["spread"], ["stale", "--max-age", "0.001"]):
         assert cluster.cli("get", "greeting", "--consistency", *how).out == b"hello"
 
 
-@pytest.mark.smoke
 def test_stale_read_exits_3_when_no_replica_is_fresh_enough(cluster: Cluster) -> None:
     """With the other two nodes stopped, the remaining replica reports how stale it is."""
     assert cluster.cli("put", "greeting", "hello").status == 0
@@ -83,6 +80,7 @@ def test_stale_read_exits_3_when_no_replica_is_fresh_enough(cluster: Cluster) ->
     assert "no replica is known to be at most 0.01 s old" in narrow.err
 
 
+@pytest.mark.long
 def test_list_ranges_delimiters_and_counts(cluster: Cluster) -> None:
     assert cluster.cli("batch", "tree/a", "1", "tree/b/1", "2", "tree/c", "3").status == 0
     level = cluster.cli("list", "tree/", "--delimiter", "/", "--end", "tree/c", "--reverse")

@@ -9,7 +9,7 @@ import pytest
 import shardkv
 from tests.support.processes import running, wait_for
 
-pytestmark = pytest.mark.release
+pytestmark = pytest.mark.long
 
 KEYS = 4000
 VALUE_BYTES = 4000

@@ -20,7 +20,7 @@ from tests.support import killed_overwriter
 from tests.support.processes import ROOT, running, wait_for
 from tests.support.small_disk import small_disk
 
-pytestmark = pytest.mark.release
+pytestmark = pytest.mark.long
 
 BATCH_KEYS = 250
 
@@ -101,8 +101,6 @@ def test_deletes_free_a_disk_that_a_bulk_load_has_filled(tmp_path, open_store, s
         assert found == set(keys) - deleted | {keys[-1]}
 
 
-@pytest.mark.gate
-@pytest.mark.patches
 def test_kills_during_overwrites_and_reclamation_lose_no_value(tmp_path: Path) -> None:
     path, first_round = tmp_path / "store", 0
     expected: dict[bytes, bytes] = {}

@@ -23,6 +23,8 @@ from tests.support.processes import (
     wait_for,
 )
 
+pytestmark = pytest.mark.long
+
 SHARDS = 8
 ROUTING = SlotRouting(SHARDS)
 KEYS = {b"key %d" % number: b"value %d" % number for number in range(200)}
@@ -75,7 +77,6 @@ def new_node(cluster: Cluster, name: str) -> None:
     cluster.start_node(data)
 
 
-@pytest.mark.release
 @pytest.mark.timeout(240)
 def test_recovery_from_one_surviving_node_of_three(tmp_path: Path) -> None:
     """The controller and both groups lose two of their three replicas, including the disks.
@@ -141,7 +142,6 @@ def test_recovery_from_one_surviving_node_of_three(tmp_path: Path) -> None:
             assert kv.get("since") == b"the recovery"
 
 
-@pytest.mark.release
 @pytest.mark.timeout(240)
 def test_recovery_plan_considers_a_stopped_nodes_directory(tmp_path: Path) -> None:
     """The plan takes a stopped node's directory into account without modifying it."""
@@ -187,7 +187,6 @@ def test_recovery_plan_considers_a_stopped_nodes_directory(tmp_path: Path) -> No
         refused(cluster.cli(*apply), 1, "nothing to recover")
 
 
-@pytest.mark.release
 @pytest.mark.timeout(240)
 def test_abandoning_a_lost_group_reassigns_its_shards_empty(tmp_path: Path) -> None:
     """All three nodes of a group are lost, and its shards restart empty in the other group.
@@ -262,7 +261,6 @@ def test_abandoning_a_lost_group_reassigns_its_shards_empty(tmp_path: Path) -> N
         )
 
 
-@pytest.mark.release
 def test_recovery_is_refused_while_a_quorum_is_alive(tmp_path: Path) -> None:
     with running(tmp_path, groups=1, shards=SHARDS) as cluster:
         identity = cluster.cluster.hex()

@@ -15,7 +15,7 @@ from tests.support.tls_gateways import TlsGateway
 
 tls_gateway = tls_gateways.tls_gateway  # the fixture
 
-pytestmark = pytest.mark.release
+pytestmark = pytest.mark.long
 CALL = "return redis.call(unpack(ARGV))"
 FILL = """for n = 1, 100 do
     local words = {}

@@ -18,7 +18,7 @@ from tests.support.redis_gateways import gateway
 from tests.support.redis_mirror import READ_ALL, Command, compare, connected, read_all
 from tests.support.redis_wire import real_server
 
-pytestmark = pytest.mark.release
+pytestmark = pytest.mark.long
 MEMBERS = int(os.environ.get("REDIS_MEMBERS", "4000"))
 ROUNDS = int(os.environ.get("REDIS_ROUNDS", "120"))
 SEED = int(os.environ.get("REDIS_SEED", "0"))

@@ -15,7 +15,7 @@ from tests.support.redis_mirror import READ_ALL, Command, compare, connected, re
 from tests.support.redis_wire import real_server
 from tests.support.versions import RELEASE_0_3, version_of
 
-pytestmark = pytest.mark.release
+pytestmark = pytest.mark.long
 LARGE = dict.fromkeys(READ_ALL, 3_400) | {"list": 8_000, "stream": 3_000}
 """The number of items with which each kind of collection is near the size limit of 0.3.0."""
 

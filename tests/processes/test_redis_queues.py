@@ -17,7 +17,7 @@ from tests.support.auth_setup import add_user, protect
 from tests.support.processes import Cluster, run, running, wait_for
 from tests.support.redis_gateways import gateway, is_served, program, two_gateways
 
-pytestmark = pytest.mark.release
+pytestmark = pytest.mark.long
 JOBS = int(os.environ.get("REDIS_JOBS", "24"))
 WORKERS = {"rq": 2 if JOBS < 100 else 4, "huey": 1, "celery": 1, "lock": 0}
 """The number of worker processes. RQ workers run one job at a time, and the others use threads."""
@@ -34,7 +34,7 @@ def test_no_job_is_lost_while_a_leader_is_killed(
     served: tuple[Cluster, list[str]], tmp_path: Path, name: str
 ) -> None:
     if name != "lock":
-        pytest.importorskip(name, reason="`make release-tests` installs it")
+        pytest.importorskip(name, reason="`make long-tools` installs it")
     cluster, (near, far) = served
     done = tmp_path / "done"
     done.touch()

@@ -22,7 +22,7 @@ from tests.support.users import PASSWORD
 
 tls_gateway = tls_gateways.tls_gateway  # the fixture
 
-pytestmark = pytest.mark.release
+pytestmark = pytest.mark.long
 
 
 def test_clients_do_not_inherit_the_gateways_certificate_identity(tls_gateway: TlsGateway) -> None:

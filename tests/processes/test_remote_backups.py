@@ -23,7 +23,7 @@ from tests.support.object_store import BUCKET, ObjectStore, object_store
 from tests.support.processes import PROGRAM, Cluster, run_program, wait_for
 from tests.support.redis_gateways import program
 
-pytestmark = pytest.mark.release
+pytestmark = pytest.mark.long
 SERIES = "20270301T020000Z-0123abcd"
 
 

@@ -2,8 +2,12 @@
 
 import shutil
 
+import pytest
+
 import shardkv
 from tests.support.shared_stores import kill_node, without_leftovers
+
+pytestmark = pytest.mark.long
 
 
 def test_worker_from_before_a_restored_copy_loses_no_writes(tmp_path):

@@ -13,7 +13,7 @@ from shardkv.cli.usage import du
 from shardkv.cli.verify import verify
 from tests.support.processes import Cluster
 
-pytestmark = pytest.mark.release
+pytestmark = pytest.mark.long
 
 
 @pytest.mark.parametrize("is_terminal", [True, False])

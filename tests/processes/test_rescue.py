@@ -24,9 +24,10 @@ from tests.support.rescues import (
     rows_of,
     value_of,
 )
-from tests.support.seeds import some
 from tests.support.small_disk import small_disk
 from tests.support.split_stores import Release, leave_damage
+
+pytestmark = pytest.mark.long
 
 HOSTILE_KEY = b"two\nlines\t\x1b[2J\xff"
 LARGE = value_of("large", OWN_FILE_BYTES)
@@ -75,7 +76,7 @@ def test_a_partial_rescue_lists_each_lost_key_escaped_and_exits_with_6(tmp_path:
     assert rows_of(tmp_path / "first")["logged"][0] == b"kept"
 
 
-@pytest.mark.parametrize("shared", some([False, True]))
+@pytest.mark.parametrize("shared", [False, True])
 def test_a_store_is_rescued_only_once_it_is_closed(shared: bool, tmp_path: Path) -> None:
     old, new = tmp_path / "old", tmp_path / "new"
     with shardkv.open(old, shards=2, shared=shared) as kv:
@@ -125,7 +126,6 @@ def test_a_killed_rescue_leaves_no_store_and_can_be_repeated(bulky: Path, tmp_pa
     assert list(tmp_path.iterdir()) == [new]
 
 
-@pytest.mark.release
 def test_a_rescue_to_a_full_disk_fails_and_leaves_nothing(bulky: Path, tmp_path: Path) -> None:
     with small_disk(tmp_path, 32 * MIB) as disk:
         ended = run_program("rescue", str(bulky), "--to", str(disk.path / "new"))
@@ -134,7 +134,6 @@ def test_a_rescue_to_a_full_disk_fails_and_leaves_nothing(bulky: Path, tmp_path:
         assert [path.name for path in disk.path.iterdir()] == ["lost+found"]
 
 
-@pytest.mark.release
 def test_a_store_on_a_read_only_file_system_is_rescued(tmp_path: Path) -> None:
     with shardkv.open(tmp_path / "store", shards=2) as kv:
         kv.put("large", LARGE)
@@ -147,7 +146,6 @@ def test_a_store_on_a_read_only_file_system_is_rescued(tmp_path: Path) -> None:
     assert rows_of(tmp_path / "new") == rows_of(tmp_path / "store")
 
 
-@pytest.mark.release
 def test_a_store_that_0_8_made_unopenable_is_rescued(tmp_path: Path) -> None:
     old = leave_damage(Release.extract("0.8.0", tmp_path / "release"), tmp_path / "old")
     new, before = tmp_path / "new", fingerprints(old.path)
@@ -161,7 +159,6 @@ def test_a_store_that_0_8_made_unopenable_is_rescued(tmp_path: Path) -> None:
     assert fingerprints(old.path) == before
 
 
-@pytest.mark.release
 def test_one_group_of_a_stopped_node_is_rescued_exported_and_imported(tmp_path: Path) -> None:
     keys = [f"key/{number}" for number in range(100)]
     new, exported = tmp_path / "rescued", tmp_path / "keys"

@@ -9,7 +9,7 @@ import pytest
 from shardkv.cluster.backup.replication import PLAN_FILE
 from tests.support.processes import ROOT, Cluster, free_base_port, run_program
 
-pytestmark = pytest.mark.release
+pytestmark = pytest.mark.long
 
 
 @pytest.mark.parametrize(("release", "prefixes"), [("0.3.0", None), ("0.4.0", ["cart/", "draft/"])])

@@ -14,6 +14,8 @@ from tests.robustness.runner import Runner
 from tests.support.platforms import require_linux
 from tests.support.processes import Cluster, running
 
+pytestmark = pytest.mark.long
+
 
 def local_ports(pid: int) -> set[int]:
     """Return the local ports of a process's TCP sockets, whether they listen or are connected."""
@@ -27,7 +29,6 @@ def local_ports(pid: int) -> set[int]:
     return {int(row[1][-4:], 16) for row in rows if f"socket:[{row[9]}]" in sockets}
 
 
-@pytest.mark.release
 @pytest.mark.parametrize(("direct", "seed"), [("true", 1), ("false", 2)])
 def test_all_interfaces_agree_with_the_model(tmp_path: Path, direct: str, seed: int) -> None:
     async def check(cluster: Cluster) -> None:

@@ -30,7 +30,7 @@ from tests.support.redis_mirror import READ_ALL, Command, compare, connected, re
 from tests.support.redis_wire import real_server
 from tests.support.versions import RELEASES, version_of
 
-pytestmark = pytest.mark.release
+pytestmark = pytest.mark.long
 PREVIOUS = "0.10.0"
 KEYS = [f"bulk/{number:05}" for number in range(2 * limits.TRANSACTION_OPERATIONS_MAX)]
 READ_EVERYTHING = [("MGET", *KEYS), *[read for kind in READ_ALL for read in read_all(kind, kind)]]
@@ -216,7 +216,6 @@ class RollingUpgrade:
         return {path.name: int(path.read_text()) if path.exists() else 0 for path in paths}
 
 
-@pytest.mark.gate
 @pytest.mark.timeout(300)
 def test_a_rolling_upgrade_under_load_keeps_all_data_and_settings(tmp_path: Path) -> None:
     old = version_of(RELEASES[PREVIOUS], tmp_path / "old")

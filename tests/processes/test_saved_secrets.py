@@ -10,7 +10,7 @@ import shardkv
 from shardkv.errors import InvalidCredentials
 from tests.support.processes import Cluster, running
 
-pytestmark = pytest.mark.release
+pytestmark = pytest.mark.long
 PASSWORD = "correct horse battery"
 WITH_BOM = f"\ufeff{PASSWORD}\r\n"
 

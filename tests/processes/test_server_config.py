@@ -8,8 +8,9 @@ import pytest
 from tests.support.ports import free_base_port
 from tests.support.processes import PROGRAM, environment, run_program, wait_for
 
+pytestmark = pytest.mark.long
 
-@pytest.mark.release
+
 def test_server_applies_the_admin_password_from_shardkv_config(tmp_path: Path) -> None:
     port, secret, config = free_base_port(1), tmp_path / "secret", tmp_path / "config.yaml"
     client, peer, http = (f"127.0.0.1:{port + offset}" for offset in range(3))

@@ -9,7 +9,8 @@ import pytest
 from shardkv import aio
 from shardkv.datadir.shard_count import FILE
 from tests.support.processes import Cluster, Seen, StatusPoller, replicas_in, run, running
-from tests.support.seeds import some
+
+pytestmark = pytest.mark.long
 
 SHARDS = 128
 
@@ -29,10 +30,7 @@ async def restarted(cluster: Cluster, poller: StatusPoller, name: str) -> None:
     await poller.until(at_one_configuration, f"{name} at configuration 1, with all shards")
 
 
-@pytest.mark.release
-@pytest.mark.parametrize(
-    "older", some([False, True]), ids=["made today", "made by the first version"]
-)
+@pytest.mark.parametrize("older", [False, True], ids=["made today", "made by the first version"])
 def test_missing_shard_count_is_harmless_and_a_wrong_one_is_refused(
     tmp_path: Path, older: bool
 ) -> None:

@@ -24,6 +24,8 @@ from shardkv.embedded.shared import launcher
 from tests.support.processes import ROOT, run, wait_for
 from tests.support.shared_stores import kill_node, nodes_under, without_leftovers
 
+pytestmark = pytest.mark.long
+
 TIMEOUT = 60
 
 
@@ -66,7 +68,6 @@ def test_a_handle_and_its_views_can_be_passed_to_a_pool(method: str, kv: shardkv
     assert view["ada"] == {"age": 36}
 
 
-@pytest.mark.patches
 def test_consecutive_handles_reuse_one_client(kv, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each new client would take one of the shard's sessions."""
     monkeypatch.setattr(dropped_stores, "IDLE_SECONDS", TIMEOUT)

@@ -31,7 +31,7 @@ from tests.support.platforms import needs_linux
 from tests.support.processes import is_running, wait_for
 from tests.support.shared_stores import kill_node, without_leftovers
 
-pytestmark = needs_linux("sealed shared memory")
+pytestmark = [pytest.mark.long, needs_linux("sealed shared memory")]
 
 KEYS = [f"key/{number}" for number in range(6)]
 ACKNOWLEDGED, HITS, STOP = range(3)
@@ -105,7 +105,6 @@ def test_paused_node_does_not_keep_a_client_from_opening(store: Path) -> None:
             assert new.get("key") == b"value"
 
 
-@pytest.mark.gate
 def test_no_get_is_stale_while_nodes_and_readers_are_killed_or_paused(store: Path) -> None:
     board = memoryview(mmap.mmap(-1, 24)).cast("q")
 

@@ -24,6 +24,8 @@ from tests.support.platforms import imitating, needs_linux
 from tests.support.processes import ROOT, ForkServer, environment, is_running, run, wait_for
 from tests.support.shared_stores import kill_node, nodes_under, without_leftovers
 
+pytestmark = pytest.mark.long
+
 TIMEOUT = 60
 
 
@@ -50,9 +52,8 @@ def python(*arguments: str, cwd: Path, **env: str) -> str:
     return done.stdout
 
 
-@pytest.mark.release
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize(("seed", "waves"), [pytest.param(1, 2, marks=pytest.mark.gate), (2, 10)])
+@pytest.mark.parametrize(("seed", "waves"), [(1, 2), (2, 10)])
 def test_no_write_is_lost_or_repeated_while_clients_and_nodes_die(seed, waves, store) -> None:
     report = python(
         "-m", "tests.support.shared_store_chaos", str(seed), str(waves), cwd=store.parent

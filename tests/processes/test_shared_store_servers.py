@@ -19,7 +19,7 @@ from shardkv.datadir.shared_files import NodeInfo
 from tests.support.ports import free_port
 from tests.support.processes import environment, is_running, listens, processes_naming, wait_for
 
-pytestmark = pytest.mark.release
+pytestmark = pytest.mark.long
 
 SECONDS = 60
 REQUESTS = 40
@@ -180,7 +180,6 @@ def service(tmp_path: Path) -> Service:
     return Service(tmp_path)
 
 
-@pytest.mark.gate
 def test_flask_debug_server_counts_across_a_reload(service: Service) -> None:
     def has_reloaded() -> bool:
         try:
@@ -202,7 +201,7 @@ def test_flask_debug_server_counts_across_a_reload(service: Service) -> None:
 def test_gunicorn_workers_count_exactly(
     service: Service, worker: str, preload: tuple[str, ...]
 ) -> None:
-    pytest.importorskip("gunicorn", reason="`make release-tests` installs it")
+    pytest.importorskip("gunicorn", reason="`make long-tools` installs it")
     options = ("--workers=4", f"--worker-class={worker}", "--timeout=120", *preload)
     with service.serving(FLASK, "gunicorn", *options, f"--bind={service.address}", "app:app"):
         service.count_beside_cron(workers=4)
@@ -216,9 +215,7 @@ def test_uvicorn_workers_count_exactly(service: Service) -> None:
         service.count_after_node_is_killed()
 
 
-@pytest.mark.parametrize(
-    "method", [pytest.param("fork", marks=pytest.mark.gate), "spawn", "forkserver"]
-)
+@pytest.mark.parametrize("method", ["fork", "spawn", "forkserver"])
 def test_multiprocessing_children_count_exactly(service: Service, method: str) -> None:
     with service.running(POOL, "app.py", method) as program:
         assert program.wait(SECONDS) == 0

@@ -22,6 +22,8 @@ from tests.support.processes import environment, wait_for
 from tests.support.redis_gateways import gateway, is_served
 from tests.support.redis_wire import real_server
 
+pytestmark = pytest.mark.long
+
 tls_gateway = tls_gateways.tls_gateway
 
 KEY = "simulated-sockets"

@@ -26,6 +26,8 @@ from simulator.applications.simulation import Simulation
 from tests.support.ports import free_port
 from tests.support.processes import environment
 
+pytestmark = pytest.mark.long
+
 REAL = "31337"
 """The value of the real cluster's keys. No simulated call may return it."""
 WITHOUT_CALLS = ("Opening", "Codec", "FileOpening", "ReadSession", "IdempotencyKey", "TlsFiles")
@@ -154,7 +156,6 @@ async def consume_async(call):
         if not (".aio." in name and name.endswith("Watch"))
     ],
 )
-@pytest.mark.release
 def test_no_public_method_reaches_the_real_cluster(name, caller, real, real_loop, tmp_path):
     is_async, observer = ".aio." in name, real.connect()
     observer.put("key", REAL)
@@ -313,7 +314,7 @@ def test_after():
 
 @pytest.mark.parametrize(
     "version",
-    [None, *(pytest.param(one, marks=pytest.mark.release) for one in ("pytest==7.4.*", "pytest"))],
+    [None, "pytest==7.4.*", "pytest"],
 )
 def test_global_clients_are_simulated_only_during_the_test(real, tmp_path, version):
     """This runs with the pinned, the oldest and the newest pytest, outside the root directory."""

@@ -18,11 +18,7 @@ from tests.support.ports import free_base_port
 from tests.support.processes import PROGRAM, environment, listens, run, wait_for
 from tests.support.proxy import Link
 
-pytestmark = [
-    pytest.mark.release,
-    pytest.mark.timeout(120),
-    needs_linux("several loopback addresses"),
-]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(120), needs_linux("several loopback addresses")]
 
 
 @pytest.mark.parametrize("has_tls", [False, True], ids=["built-in", "grpcio"])

@@ -17,8 +17,7 @@ from tests.support.small_disk import small_disk
 DEFAULTS = {"SHARDKV_BALLAST_BYTES": str(72 * 2**20), "SHARDKV_FREE_PERCENT_MIN": "5"}
 BATCH_BYTES = 2**21
 RECOVERY_SECONDS = 180
-real = pytest.mark.real
-pytestmark = pytest.mark.timeout(600)
+pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
 
 class Loader:
@@ -101,7 +100,6 @@ def move_to_volumes(cluster, sizes):
     cluster.start()
 
 
-@real
 @pytest.mark.parametrize("value_bytes", [100, 500, 200_000])
 @pytest.mark.parametrize("mib", [128, 256, 512])
 @in_mount_namespace
@@ -111,7 +109,6 @@ def test_three_nodes_fill_their_volumes_restart_and_recover(tmp_path, mib, value
         exercise(cluster, value_bytes, rounds=3)
 
 
-@real
 @pytest.mark.parametrize("value_bytes", [100, 200_000])
 @in_mount_namespace
 def test_three_nodes_share_one_volume(tmp_path, value_bytes):
@@ -120,7 +117,6 @@ def test_three_nodes_share_one_volume(tmp_path, value_bytes):
         exercise(cluster, value_bytes, rounds=3)
 
 
-@real
 @in_mount_namespace
 def test_deletes_as_large_as_the_data_stop_no_node(tmp_path):
     with running(tmp_path, settings=DEFAULTS) as cluster:
@@ -128,7 +124,6 @@ def test_deletes_as_large_as_the_data_stop_no_node(tmp_path):
         exercise(cluster, 0, rounds=3, deleted=("",), key_bytes=900)
 
 
-@real
 @pytest.mark.parametrize("value_bytes", [100, 200_000])
 @in_mount_namespace
 def test_follower_with_a_smaller_volume_falls_behind_and_catches_up(tmp_path, value_bytes):
@@ -137,7 +132,6 @@ def test_follower_with_a_smaller_volume_falls_behind_and_catches_up(tmp_path, va
         exercise(cluster, value_bytes, rounds=1, deleted="0123456789abcdef")
 
 
-@pytest.mark.gate
 @in_mount_namespace
 def test_node_fills_the_smallest_volume_restarts_and_recovers(tmp_path):
     mount_volume(tmp_path / "volume", 130)
@@ -146,7 +140,6 @@ def test_node_fills_the_smallest_volume_restarts_and_recovers(tmp_path):
         exercise(cluster, 200_000, rounds=1)
 
 
-@real
 @pytest.mark.parametrize("value_bytes", [100, 500, 200_000])
 @pytest.mark.parametrize("mib", [96, 384])
 def test_embedded_store_fills_its_volume_reopens_and_recovers(tmp_path, mib, value_bytes):
@@ -160,7 +153,6 @@ def test_embedded_store_fills_its_volume_reopens_and_recovers(tmp_path, mib, val
             loader.delete_and_write(kv, "01234567")
 
 
-@real
 def test_deletes_as_large_as_the_data_do_not_fill_an_embedded_store(tmp_path):
     loader = Loader(0, key_bytes=900)
     with small_disk(tmp_path, 512 * 2**20) as disk, shardkv.open(disk.path / "store") as kv:
@@ -183,7 +175,6 @@ def test_too_small_volume_is_refused_before_anything_is_created(tmp_path, nodes,
     assert not list(volume.iterdir())
 
 
-@pytest.mark.release
 @in_mount_namespace
 def test_existing_node_starts_on_a_volume_that_is_too_small_for_a_new_one(tmp_path):
     with (

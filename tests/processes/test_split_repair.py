@@ -24,7 +24,7 @@ from tests.support.split_stores import (
     leave_splits,
 )
 
-pytestmark = [pytest.mark.release, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
 PARTLY_UPGRADED = "--level=7"
 """Keeps the feature level, as a cluster does until its last node is upgraded."""
@@ -82,7 +82,7 @@ def assert_no_key_returns(store: SplitStore) -> None:
         ("0.7.0", BATCH_FILE_VALUE_BYTES, "snappy"),
         ("0.8.0", 20, None),
         ("0.8.0", 20, "snappy"),
-        pytest.param("0.8.0", BATCH_FILE_VALUE_BYTES, None, marks=pytest.mark.gate),
+        ("0.8.0", BATCH_FILE_VALUE_BYTES, None),
     ],
 )
 def test_no_deleted_key_returns_after_an_upgrade(
@@ -99,7 +99,6 @@ def test_no_deleted_key_returns_after_an_upgrade(
     assert not store.splits_on_disk()
 
 
-@pytest.mark.gate
 def test_the_repair_precedes_a_compaction_that_is_due_at_startup(
     crashed_store: SplitStore, tmp_path: Path
 ) -> None:

@@ -15,7 +15,7 @@ from shardkv.datadir import cluster_file, node_directory
 from tests.support.ports import free_port
 from tests.support.processes import PROGRAM, environment
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 OTHER_ID = bytes(range(16))
 
@@ -83,7 +83,6 @@ def test_a_command_refuses_another_cluster(cluster, write, line, capfd):
     assert "not the cluster of" in capfd.readouterr().err
 
 
-@pytest.mark.release
 def test_a_redis_gateway_refuses_another_cluster(cluster):
     write_cluster_file(cluster, OTHER_ID)
     command = [*PROGRAM, "redis", "--listen", f"127.0.0.1:{free_port()}"]

@@ -6,8 +6,12 @@ import subprocess
 import urllib.request
 from pathlib import Path
 
+import pytest
+
 from shardkv.datadir import node_directory
 from tests.support.processes import PROGRAM, ROOT, SOON, environment, free_base_port, wait_for
+
+pytestmark = pytest.mark.long
 
 
 def test_node_serves_and_stops_with_a_full_stderr_pipe(tmp_path: Path) -> None:

@@ -7,6 +7,8 @@ import pytest
 
 from tests.support.processes import PROGRAM, environment, running
 
+pytestmark = pytest.mark.long
+
 COMMANDS = [
     ["replace", "n1", "n2", "--dry-run"],
     ["add-replica", "1", "n2", "--dry-run"],
@@ -18,7 +20,6 @@ COMMANDS = [
 ]
 
 
-@pytest.mark.release
 def test_commands_wait_for_a_node_that_starts_after_them(tmp_path):
     with running(tmp_path / "cluster", nodes=1, replicas=1) as cluster, ExitStack() as stack:
         # The default timeout of `replace` and `drain` is longer than that of this test.

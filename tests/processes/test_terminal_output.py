@@ -7,7 +7,7 @@ from tests.support.internal_rows import raw_rows
 from tests.support.redis_keys import Keys
 from tests.support.terminal import Terminal
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 TITLE = "\x1b]0;title\x07\x9b2J\u202e"
 KEY, FILE, VALUE = f"tty/{TITLE}/k", f"tty/{TITLE}/file", f"a\tb\\c\n{TITLE}\r"
@@ -49,7 +49,6 @@ def test_a_redis_collection_is_described_on_a_terminal_and_refused_in_a_pipe(clu
     assert (piped.status, piped.out) == (1, b"") and "is a Redis collection" in piped.err
 
 
-@pytest.mark.release
 @pytest.mark.parametrize(
     "line",
     [

@@ -21,9 +21,8 @@ from shardkv.settings.tls import TlsFiles
 from tests.support import certs
 from tests.support.certs import Authority, tls, variables
 from tests.support.processes import PROGRAM, Cluster, run_program, wait_for
-from tests.support.seeds import some
 
-pytestmark = pytest.mark.timeout(180)
+pytestmark = [pytest.mark.long, pytest.mark.timeout(180)]
 
 
 @pytest.fixture(scope="module")
@@ -88,7 +87,6 @@ def test_commands_and_clients_with_a_certificate_are_served(
         assert kv.get("b") == b"two"
 
 
-@pytest.mark.release
 @pytest.mark.parametrize("runs", [("lock", "l"), ("watch", "c", "--key", "--existing")])
 def test_child_commands_inherit_endpoint_and_tls_options(
     cluster: Cluster, client: TlsFiles, runs: tuple[str, ...]
@@ -104,7 +102,7 @@ def test_child_commands_inherit_endpoint_and_tls_options(
     assert run_program("get", key, *named).out == b"yes"
 
 
-@pytest.mark.parametrize("kind", some(["nothing", "only the CA", "another CA"]))
+@pytest.mark.parametrize("kind", ["nothing", "only the CA", "another CA"])
 def test_cli_explains_why_tls_handshake_failed(
     kind: str, cluster: Cluster, client: TlsFiles, tmp_path: Path
 ) -> None:
@@ -199,23 +197,10 @@ def test_client_certificate_cannot_open_a_raft_channel(
     ("change", "said"),
     [
         pytest.param({"SHARDKV_TLS_KEY": "off"}, "tls_key must also be set", id="no key"),
+        pytest.param({"SHARDKV_TLS_CA": "/nowhere"}, "/nowhere: cannot be read", id="no file"),
+        pytest.param({"mode": "0644"}, "chmod 600", id="a key that anybody may read"),
         pytest.param(
-            {"SHARDKV_TLS_CA": "/nowhere"},
-            "/nowhere: cannot be read",
-            id="no file",
-            marks=pytest.mark.release,
-        ),
-        pytest.param(
-            {"mode": "0644"},
-            "chmod 600",
-            id="a key that anybody may read",
-            marks=pytest.mark.release,
-        ),
-        pytest.param(
-            {"key": "client.key"},
-            "does not match the certificate",
-            id="another certificate's key",
-            marks=pytest.mark.release,
+            {"key": "client.key"}, "does not match the certificate", id="another certificate's key"
         ),
     ],
 )
@@ -239,7 +224,6 @@ def test_unusable_certificates_are_reported_at_startup(
     assert client.key is not None
 
 
-@pytest.mark.release
 def test_a_public_address_without_tls_is_refused(tmp_path: Path) -> None:
     from shardkv.datadir import node_directory
 

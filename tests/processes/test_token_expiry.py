@@ -25,7 +25,7 @@ from tests.support.ports import free_port
 from tests.support.processes import PROGRAM, ROOT, SOON, Cluster, environment, running, wait_for
 from tests.support.versions import RELEASE_0_9, version_of
 
-pytestmark = [pytest.mark.release, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(240)]
 
 EXPIRED = str(shardkv.TokenExpired())
 LIFETIME_SECONDS = 15

@@ -9,6 +9,8 @@ import pytest
 from tests.support.processes import Cluster, running, wait_for
 from tests.support.trace_collector import PARENT, TRACE, collector
 
+pytestmark = pytest.mark.long
+
 NAMES = (
     b"PUT /kv/{key}",
     b"clerk.put",
@@ -29,7 +31,6 @@ def put(cluster: Cluster, headers: dict[str, str]) -> None:
     connection.close()
 
 
-@pytest.mark.release
 def test_http_request_is_exported_as_one_trace(tmp_path: Path) -> None:
     """Spans from all three processes join the caller's trace, and untraced requests emit none."""
     with collector() as (address, came):
@@ -52,7 +53,6 @@ def test_http_request_is_exported_as_one_trace(tmp_path: Path) -> None:
         assert b"canary" not in spans and b"/kv/traced" not in spans
 
 
-@pytest.mark.release
 def test_unreachable_collector_does_not_delay_requests(tmp_path: Path) -> None:
     settings = {"SHARDKV_TRACE_ENDPOINT": "http://127.0.0.1:9", "SHARDKV_TRACE_PER_MILLION": "0"}
     with running(tmp_path, settings=settings) as cluster:

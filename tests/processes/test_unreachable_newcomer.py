@@ -15,11 +15,7 @@ from tests.support.platforms import needs_linux
 from tests.support.processes import PROGRAM, Cluster, Node, environment, running, wait_for
 from tests.support.versions import RELEASES, version_of
 
-pytestmark = [
-    pytest.mark.release,
-    pytest.mark.timeout(400),
-    needs_linux("several loopback addresses"),
-]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(400), needs_linux("several loopback addresses")]
 
 SECONDS_MAX = 120.0
 LISTEN = {"SHARDKV_LISTEN_HOST": "127.0.0.1"}

@@ -13,7 +13,7 @@ from tests.support.batch_files import flip_bit
 from tests.support.damaged_values import flip_value, group_of, location_of, revive_neighbor
 from tests.support.processes import run, running, wait_for
 
-pytestmark = [pytest.mark.release, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 
 VALUES = {f"{{{number}}}": os.urandom(1100) for number in range(600)}
 KEY = "{7}"
@@ -129,7 +129,6 @@ def test_status_advises_a_restart_after_a_file_was_truncated_under_a_node(cluste
     assert_healthy_with(cluster, VALUES)
 
 
-@pytest.mark.gate
 def test_status_prints_the_recovery_of_a_damaged_majority(cluster):
     other = damage_while_stopped(cluster, {"n1": revive_neighbor, "n3": revive_neighbor})
 

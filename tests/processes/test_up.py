@@ -22,6 +22,8 @@ from tests.support.processes import (
 )
 from tests.support.terminal import Terminal
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[Cluster]:
@@ -289,7 +291,6 @@ def _check_conflicts_rejected(cluster: Cluster) -> None:
     assert [path.name for path in elsewhere.iterdir()] == ["up.lock"]
 
 
-@pytest.mark.release
 def test_up_adopts_a_manually_started_node(cluster: Cluster) -> None:
     """As in the README, a node is killed and started in another terminal, and `up` runs again."""
     ask(cluster, "put", "kept", "value")
@@ -310,7 +311,6 @@ def test_up_adopts_a_manually_started_node(cluster: Cluster) -> None:
     assert cluster.interrupt() == 0
 
 
-@pytest.mark.release
 def test_up_takes_over_from_a_killed_up(cluster: Cluster) -> None:
     """The nodes stop when their `up` dies, and the next `up` takes over however far they got."""
     before = {node.pid for node in cluster.nodes.values()}
@@ -324,7 +324,6 @@ def test_up_takes_over_from_a_killed_up(cluster: Cluster) -> None:
     assert cluster.interrupt() == 0
 
 
-@pytest.mark.release
 def test_nodes_that_all_moved_at_once_find_each_other(cluster: Cluster) -> None:
     """The groups' logs have the old addresses, and no node can reach a peer to learn new ones."""
     ask(cluster, "put", "before", "it")
@@ -344,7 +343,6 @@ def test_nodes_that_all_moved_at_once_find_each_other(cluster: Cluster) -> None:
     assert ask(cluster, "get", "before") == b"it"
 
 
-@pytest.mark.release
 def test_up_under_nohup_ignores_sighup(tmp_path: Path) -> None:
     running = Cluster(tmp_path, nodes=1, replicas=1)
     before = signal.signal(signal.SIGHUP, signal.SIG_IGN)  # inherited, as `nohup` does it
@@ -359,7 +357,6 @@ def test_up_under_nohup_ignores_sighup(tmp_path: Path) -> None:
         running.close()
 
 
-@pytest.mark.release
 def test_flags_that_contradict_the_directory_are_refused(cluster: Cluster) -> None:
     assert cluster.interrupt() == 0
     for flag, value in {"--nodes": "5", "--shards": "9", "--groups": "3"}.items():
@@ -368,7 +365,6 @@ def test_flags_that_contradict_the_directory_are_refused(cluster: Cluster) -> No
         assert f"{flag} {value} conflicts with the cluster" in refused.err
 
 
-@pytest.mark.release
 def test_a_node_joins_with_a_group_and_the_first_group_leaves(
     cluster: Cluster, tmp_path: Path
 ) -> None:

@@ -12,7 +12,7 @@ import pytest
 from tests.support.auth_setup import as_ops
 from tests.support.processes import Cluster, is_running, processes_naming, running, wait_for
 
-pytestmark = [pytest.mark.release, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(240)]
 
 
 def test_up_leaves_out_a_forgotten_node_and_starts_its_replacement(tmp_path: Path) -> None:

@@ -24,7 +24,7 @@ from tests.support.processes import (
 )
 from tests.support.terminal import Terminal
 
-pytestmark = [pytest.mark.release, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(240)]
 
 ASKED = "this cluster asks who you are: `shardkv login NAME`, or give a token"
 PASSWORD = b"correct horse battery\n"
@@ -106,7 +106,6 @@ def test_lost_password_can_be_reset_on_a_node_host(cluster: Cluster) -> None:
         assert kv.get("nothing") is None
 
 
-@pytest.mark.gate
 def test_login_with_a_timeout_waits_for_the_first_user(tmp_path):
     with running(tmp_path) as cluster:
         for options in ((), ("--timeout", "1")):

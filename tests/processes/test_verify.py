@@ -19,6 +19,8 @@ from shardkv.group.statemachine.rows import DATA, DATA_KEY_BYTES, GENERATIONS, p
 from shardkv.protocol.monitoring import DETAILS, NodeDetails
 from tests.support.processes import Cluster, run, running, wait_for
 
+pytestmark = pytest.mark.long
+
 SETTINGS = {"SHARDKV_RAFT_LOG_BYTES_MAX": "65536", "SHARDKV_HEAL": "false"}
 """Settings that compact the logs early, so that the state is in the tables."""
 
@@ -44,7 +46,6 @@ def verified(cluster: Cluster, status: int, *words: str) -> str:
     return ended.out.decode()
 
 
-@pytest.mark.release
 def test_verify_finds_a_divergent_replica_and_its_suggested_fix_works(tmp_path: Path) -> None:
     async def scenario(cluster: Cluster) -> None:
         async with cluster.status_poller() as poller, aio.connect(cluster.endpoints) as kv:

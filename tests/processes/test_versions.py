@@ -2,7 +2,7 @@
 
 This is real-process scenario 12. The newer version is the current code reporting a higher version
 number (`tests/support/versions.py`), so the tests cover the compatibility rules on the wire and on
-disk. The short version is part of the default test run; `make ci-real` runs the long one.
+disk.
 """
 
 import asyncio
@@ -20,6 +20,8 @@ from tests.support.load import Load
 from tests.support.processes import Cluster, StatusPoller, run, running, wait_for
 from tests.support.versions import program
 
+pytestmark = pytest.mark.long
+
 NEXT = program(4, 3)
 """The next version, which is compatible with the current one."""
 AFTER_NEXT = program(5, 4)
@@ -27,10 +29,9 @@ AFTER_NEXT = program(5, 4)
 HEAD = struct.Struct(">4sII")  # a promise's magic, and its body's length and checksum
 
 
-@pytest.mark.release
 @pytest.mark.parametrize(
     "seconds",
-    [pytest.param(0.0, id="short"), pytest.param(60.0, id="long", marks=pytest.mark.real)],
+    [pytest.param(0.0, id="short"), pytest.param(60.0, id="long")],
 )
 def test_nodes_are_upgraded_one_after_another_and_two_versions_apart_is_refused(
     tmp_path: Path, seconds: float

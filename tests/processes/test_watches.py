@@ -14,6 +14,8 @@ from labrpc.grpc import kv_pb2 as kv
 from labrpc.grpc.server.kv import KV_SERVICE
 from tests.support.processes import PROGRAM, Cluster, environment
 
+pytestmark = pytest.mark.long
+
 
 def watching(cluster: Cluster, *words: str) -> "subprocess.Popen[bytes]":
     """Start `shardkv watch`, and wait until it has printed the existing keys."""
@@ -108,7 +110,6 @@ def test_watch_works_over_typed_grpc(cluster: Cluster) -> None:
         call.cancel()
 
 
-@pytest.mark.release
 def test_a_watch_misses_nothing_while_leaders_are_killed(cluster: Cluster) -> None:
     """Once writes stop, the watch's output must match the store's contents."""
 

@@ -14,7 +14,7 @@ from tests.support.one_of_everything import KINDS, assert_is_copy, filled
 from tests.support.ports import free_base_port
 from tests.support.processes import Cluster, run, run_program, running
 
-pytestmark = [pytest.mark.release, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(180)]
 
 
 def test_each_copy_of_a_secured_cluster_behaves_like_it(tmp_path: Path) -> None:

@@ -15,7 +15,7 @@ from shardkv.cli.main import shardkv as program
 from tests.support.ports import free_base_port
 from tests.support.processes import PROGRAM, environment, run_program, running, wait_for
 
-pytestmark = [pytest.mark.release, pytest.mark.gate]
+pytestmark = pytest.mark.long
 COMMITTED = "the write is committed on a majority"
 COMMANDS = {
     "put": ["k", "v"],

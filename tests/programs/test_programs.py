@@ -1,4 +1,4 @@
-"""Tests for third-party programs at the sizes that they reach in production (`make ci-programs`).
+"""Tests for third-party programs at the sizes that they reach in production (`.ci/programs`).
 
 Each program runs with its default settings on two gateways, while the leader of each group is
 killed in turn. The job queues also go through a loss of quorum, and then account for every job
@@ -25,7 +25,7 @@ from tests.programs.accounting import Account
 from tests.programs.deployment import Deployment, numbers_in
 from tests.support.processes import ROOT
 
-pytestmark = [pytest.mark.real, pytest.mark.retryable, pytest.mark.timeout(0)]
+pytestmark = [pytest.mark.long, pytest.mark.retryable, pytest.mark.timeout(0)]
 
 
 def live_jobs(default: int) -> int:

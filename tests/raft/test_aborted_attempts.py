@@ -128,7 +128,7 @@ def a_campaign(scenario: Scenario) -> Cost:
     return scenario.attempt(5.0, repaired=False)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("tried", [catching_up, a_snapshot, a_campaign])
 def test_stale_messages_do_not_disturb_a_newer_attempt(
     tried: Callable[[Scenario], Cost],

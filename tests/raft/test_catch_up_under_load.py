@@ -12,7 +12,7 @@ from raft.host.host import HOUSEKEEPING_SECONDS, CompactionConfig, Host
 from raft.host.replica import Replica
 from tests.support.hosts import GID, Node, World, ledger
 
-pytestmark = [pytest.mark.slow, pytest.mark.patches]
+pytestmark = pytest.mark.long
 
 LOG_BYTES = 20_000
 COMMAND = bytes(5_000)

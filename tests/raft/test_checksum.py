@@ -5,8 +5,6 @@ import sys
 import zlib
 from random import Random
 
-import pytest
-
 from raft import checksum
 
 
@@ -18,7 +16,6 @@ def test_checksums_equal_those_of_zlib():
             assert checksum.crc32(part, previous) == zlib.crc32(part, previous)
 
 
-@pytest.mark.patches
 def test_zlib_is_used_without_zlib_ng(monkeypatch):
     monkeypatch.setitem(sys.modules, "zlib_ng.zlib_ng", None)
 

@@ -164,7 +164,7 @@ anything = st.recursive(
 )
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @settings(max_examples=150, deadline=None)
 @given(st.integers(0, 12), st.lists(anything, max_size=7))
 def test_random_arrays_decode_to_a_plausible_message_or_bad_message(
@@ -177,7 +177,7 @@ def test_random_arrays_decode_to_a_plausible_message_or_bad_message(
     plausible(decoded)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @settings(max_examples=500, deadline=None)
 @given(st.binary(max_size=60))
 def test_random_bytes_decode_to_valid_membership_or_bad_message(data: bytes) -> None:
@@ -189,7 +189,7 @@ def test_random_bytes_decode_to_valid_membership_or_bad_message(data: bytes) -> 
     assert decode_membership(encode_membership(decoded)) == decoded
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @settings(max_examples=300, deadline=None)
 @given(st.data())
 def test_bit_flip_decodes_to_plausible_message_or_is_rejected(data: st.DataObject) -> None:

@@ -10,7 +10,6 @@ import pytest
 
 from raft.core.config import Mode, RaftConfig
 from tests.support.raft_sim import ITS_DRIVERS, Cluster, Faults, draw_config
-from tests.support.seeds import some
 
 BUSY = {"busy": 0.3, "slow_apply": 0.3}
 
@@ -26,8 +25,8 @@ def test_random_configs_vary_every_limit() -> None:
             assert values != {getattr(usual, field.name)}, f"{field.name} is never drawn"
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", some(range(12), 4), ids=lambda seed: f"seed{seed}")
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(12), ids=lambda seed: f"seed{seed}")
 def test_core_keeps_its_invariants_and_converges(seed: int) -> None:
     """R1 to R7, R10 to R12 and R14 hold at each step; after healing all replicas agree."""
     mode = Mode.LAB if seed % 3 == 2 else Mode.PRODUCTION
@@ -41,8 +40,8 @@ def test_core_keeps_its_invariants_and_converges(seed: int) -> None:
     assert len(cluster.canonical) > 20
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", some(range(200, 212), 4), ids=lambda seed: f"seed{seed}")
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(200, 212), ids=lambda seed: f"seed{seed}")
 def test_stable_leader_converges_with_small_limits(seed: int) -> None:
     """Without crashes or partitions, a single leader handles almost the whole run."""
     cluster = Cluster(
@@ -55,8 +54,8 @@ def test_stable_leader_converges_with_small_limits(seed: int) -> None:
     assert len(cluster.canonical) > 20
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", some(range(100, 110), 4), ids=lambda seed: f"seed{seed}")
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(100, 110), ids=lambda seed: f"seed{seed}")
 def test_members_change_under_faults(seed: int) -> None:
     """Joint changes with learners complete or roll back, despite crashes and leader changes."""
     faults = Faults(**BUSY, loss=0.05, repeat=0.05, late=0.02, members_change=True)
@@ -68,7 +67,7 @@ def test_members_change_under_faults(seed: int) -> None:
     assert cluster.committed_memberships >= 3
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_random_runs_reach_the_rare_branches() -> None:
     """Check the probes, because a simulator that never reaches the hard states proves nothing."""
     cluster = Cluster(4711, size=5, faults=Faults(**BUSY, loss=0.1, repeat=0.1, late=0.1))

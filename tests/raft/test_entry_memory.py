@@ -43,7 +43,6 @@ class Kept:
         return self.log.cached_bytes // SIZE
 
 
-@pytest.mark.slow
 def test_logs_share_one_cache_limit() -> None:
     memory = EntryCache(50 * SIZE)
     logs = [Kept(memory) for _ in range(100)]

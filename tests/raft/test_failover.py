@@ -249,8 +249,7 @@ def test_early_pre_votes_stop_when_there_is_no_quorum() -> None:
 # A flapping connection cannot depose a healthy leader.
 
 
-@pytest.mark.slow
-@pytest.mark.smoke("False-3")
+@pytest.mark.long_except("False-3")
 @pytest.mark.parametrize("voters", [3, 5])
 @pytest.mark.parametrize("busy", [False, True])
 def test_false_reports_at_a_minority_never_depose_the_leader(voters: int, busy: bool) -> None:

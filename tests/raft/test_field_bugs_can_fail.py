@@ -371,7 +371,7 @@ TABLE = (
 )
 
 
-@pytest.mark.release
+@pytest.mark.long
 @pytest.mark.parametrize("bug", TABLE, ids=str)
 def test_scenario_detects_its_injected_bug(bug: Bug, monkeypatch: Patch) -> None:
     bug.breaks(monkeypatch)

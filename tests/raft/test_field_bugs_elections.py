@@ -152,7 +152,7 @@ def test_howard_2020_leader_is_stable_under_partial_connectivity() -> None:
     assert cluster.leading()[-1] is stable and stable.core.term == term
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(("victim", "sends", "peers"), EIGHT)
 def test_three_nodes_make_progress_under_asymmetric_partition(
     victim: str, sends: bool, peers: str

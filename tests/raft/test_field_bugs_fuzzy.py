@@ -15,16 +15,15 @@ from raft.types import Role
 from tests.support.chaos import Knobs, live
 from tests.support.raft_scripts import LONG_LOGS, PLAIN, QUICK
 from tests.support.scripted import E, Scripted
-from tests.support.seeds import some
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 SEEDS = range(5)
 SLOW_SECONDS = 0.8
 """Most of an election timeout."""
 
 
-@pytest.mark.parametrize("seed", some(SEEDS, 2))
+@pytest.mark.parametrize("seed", SEEDS)
 def test_hashicorp_fuzzy_leader_partitions(seed: int) -> None:
     """`TestRaft_FuzzyLeaderPartitions`: the leader is repeatedly in a partition of random size."""
     cluster = Scripted(5, seed=seed)
@@ -46,7 +45,7 @@ def test_hashicorp_fuzzy_leader_partitions(seed: int) -> None:
 
 @pytest.mark.parametrize("mode", [Mode.PRODUCTION, Mode.LAB], ids=["production", "lab"])
 @pytest.mark.parametrize("what", [RequestVote, VoteReply], ids=["sends", "hears"])
-@pytest.mark.parametrize("seed", some(SEEDS, 2))
+@pytest.mark.parametrize("seed", SEEDS)
 def test_hashicorp_fuzzy_slow_votes(seed: int, what: type, mode: Mode) -> None:
     """`TestRaft_FuzzySlowSendVote` and `...SlowRecvVote`: one node's vote requests or its votes are
     delayed, while the others elect a series of leaders."""
@@ -68,7 +67,7 @@ def test_hashicorp_fuzzy_slow_votes(seed: int, what: type, mode: Mode) -> None:
     end(cluster)
 
 
-@pytest.mark.parametrize("seed", some(SEEDS, 2))
+@pytest.mark.parametrize("seed", SEEDS)
 def test_hashicorp_fuzzy_add_and_remove_members(seed: int) -> None:
     """`TestRaft_FuzzyAddRemoveNodes`: members are added and removed while clients write and the
     network drops and duplicates messages. `live` finally compares the states of all members."""

@@ -323,7 +323,6 @@ def _committed(core: Raft) -> bool:
     return core.log.membership_index <= core.commit
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("comes_back", [True, False], ids=["comes back", "stays down"])
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("point", CRASHES, ids=[name for name, _ in CRASHES])

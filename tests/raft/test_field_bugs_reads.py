@@ -38,7 +38,7 @@ def world_of(seed: int, size: int = 3, *, plain: bool = False) -> ChaosWorld:
     return ChaosWorld(seed, Knobs(size=size, faults=(), config=config, compaction=LONG_LOGS))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_etcd_7331_new_leader_serves_no_read_at_stale_commit_index() -> None:
     """etcd#7331 (2017): ReadIndex used a new leader's commit index, which may lag behind its
     predecessor's acknowledged writes until it commits an entry in its own term. Here the old leader

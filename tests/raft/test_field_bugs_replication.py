@@ -125,7 +125,7 @@ def test_openraft_1501_late_rejection_is_not_treated_as_log_loss() -> None:
     assert not progress.lost_data and lead.role is Role.LEADER
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_tikv_994_acknowledged_entry_survives_power_loss() -> None:
     """TiKV#994 (2016): a follower acknowledged entry 10 before it was durable, and then lost power.
     It restarted with 9 entries and panicked when a heartbeat said that 10 was committed. The leader

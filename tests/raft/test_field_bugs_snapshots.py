@@ -130,7 +130,7 @@ def test_scylladb_9551_snapshot_membership_overrides_log() -> None:
     run(main())
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("gentle", [False, True], ids=["power cut", "process ended"])
 def test_redisraft_43_no_gap_between_the_snapshot_and_the_log(gentle: bool) -> None:
     """RedisRaft#43 (2020): nodes failed to start because of a gap between the snapshot and the log,
@@ -160,7 +160,7 @@ def test_redisraft_43_no_gap_between_the_snapshot_and_the_log(gentle: bool) -> N
     run(main())
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(6))
 def test_redisraft_52_no_divergence_after_crashes_and_partitions(seed: int) -> None:
     """RedisRaft#52 (2020): after crashes and partitions, operations that reads had seen were lost,

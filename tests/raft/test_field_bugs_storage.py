@@ -63,7 +63,7 @@ async def ended_while_it_applies(flushes: bool) -> None:
     world.oracle.check()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_etcd_13766_applied_index_and_data_commit_atomically() -> None:
     """etcd#13766 (2022): a timer wrote the applied index in a different transaction from the data.
     Under high load, a crash between the two left a member with the index but not the data. It
@@ -71,7 +71,7 @@ def test_etcd_13766_applied_index_and_data_commit_atomically() -> None:
     run(ended_while_it_applies(flushes=False))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_etcd_14685_background_flush_does_not_split_an_entry() -> None:
     """etcd#14685 (2022): defragmentation committed the open transaction while an entry was being
     applied, persisting its index but only half of its effects. After a crash, the member's history

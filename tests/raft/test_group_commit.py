@@ -125,8 +125,7 @@ def test_clients_that_write_in_a_loop_share_each_round(count):
     assert mean(latencies(clients(count, ROUND / 5))) < 1.15
 
 
-@pytest.mark.slow
-@pytest.mark.smoke("100/s")
+@pytest.mark.long_except("100/s")
 @pytest.mark.parametrize(
     "load",
     [arrivals(100), arrivals(500), arrivals(2000), clients(4, 10 * ROUND), clients(32, 20 * ROUND)],

@@ -175,7 +175,6 @@ def test_a_follower_far_behind_gets_a_snapshot_and_keeps_it_through_a_crash(seed
     run(main())
 
 
-@pytest.mark.patches
 def test_log_of_large_entries_is_compacted_rarely_to_half_limit() -> None:
     """A few entries, such as the chunks of an incoming shard, can exceed the log's byte limit. Each
     log compaction costs a flush, so it must free enough: frequent flushes create small tables that
@@ -202,7 +201,7 @@ def test_log_of_large_entries_is_compacted_rarely_to_half_limit() -> None:
     run(main())
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_entries_in_value_files_allow_a_longer_log() -> None:
     """A follower that is down for a few seconds during a file upload must not need a full snapshot.
     These entries share their value files, so they use no extra space."""
@@ -427,7 +426,7 @@ def test_a_replica_that_stopped_keeps_no_entries_in_memory() -> None:
     run(main())
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_follower_applies_under_continuous_load() -> None:
     """Entries arrive faster than its disk saves them, so each save starts as the last one ends."""
 

@@ -14,7 +14,6 @@ from typing import Final
 import pytest
 
 from tests.support.chaos import live
-from tests.support.seeds import release_except
 
 DEFAULT: Final = 60
 SEEDS: Final = int(os.environ.get("CHAOS_SEEDS", DEFAULT))
@@ -28,16 +27,14 @@ PROBES: Final = (
 )  # fmt: skip
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    "first_seed", release_except(range(FIRST, FIRST + SEEDS, BATCH), FIRST, FIRST + 2 * BATCH)
-)
+@pytest.mark.long
+@pytest.mark.parametrize("first_seed", range(FIRST, FIRST + SEEDS, BATCH))
 def test_invariants_hold_under_random_faults(first_seed: int) -> None:
     for seed in range(first_seed, min(first_seed + BATCH, FIRST + SEEDS)):
         replay(seed)
 
 
-@pytest.mark.release
+@pytest.mark.long
 def test_fault_schedules_reach_rare_states() -> None:
     """A simulation that never reaches the hard states proves nothing."""
     missed = list(PROBES)

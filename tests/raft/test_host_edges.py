@@ -54,8 +54,7 @@ STEP_SECONDS = 0.00005  # a quarter of a sync, a twentieth of a flush
 # Power cuts in the middle of an installation
 
 
-@pytest.mark.slow
-@pytest.mark.patches
+@pytest.mark.long
 @pytest.mark.parametrize("gentle", [False, True], ids=["power cut", "process ended"])
 def test_replica_recovers_from_interrupted_snapshot_install(gentle: bool) -> None:
     """The interruption comes a little later each time, until the installation completes. The
@@ -96,7 +95,6 @@ def _agrees(node: ChaosNode, leader: ChaosNode) -> bool:
     return node.has_replica and ledger(node.replica) == ledger(leader.replica)
 
 
-@pytest.mark.patches
 def test_install_switches_rows_and_machine_state_atomically() -> None:
     """A reader sees either the old or the new state while a snapshot is being installed."""
 
@@ -117,7 +115,6 @@ def test_install_switches_rows_and_machine_state_atomically() -> None:
     run(main())
 
 
-@pytest.mark.patches
 def test_entries_covered_by_snapshot_are_not_reapplied() -> None:
     """A follower saves before it applies, so committed entries queue up while its disk is stalled.
     The leader fills its in-flight window and compacts its log, and then sends a snapshot that
@@ -165,7 +162,6 @@ class Behind:
         self._relief.set_result(None)
 
 
-@pytest.mark.patches
 def test_leader_under_disk_backpressure_pauses_apply_and_leads() -> None:
     async def main() -> None:
         world, leader = await start_three_hosts()
@@ -188,7 +184,6 @@ def test_leader_under_disk_backpressure_pauses_apply_and_leads() -> None:
     run(main())
 
 
-@pytest.mark.patches
 def test_leader_under_prolonged_disk_backpressure_transfers() -> None:
     async def main() -> None:
         world, leader = await start_three_hosts()
@@ -203,7 +198,6 @@ def test_leader_under_prolonged_disk_backpressure_transfers() -> None:
     run(main())
 
 
-@pytest.mark.patches
 def test_replica_lag_is_independent_of_heartbeat_interval() -> None:
     """An idle follower refreshes its read index with heartbeats, which are rare here. Neither it
     nor a leader that has just stepped down may report any lag."""
@@ -227,7 +221,6 @@ def test_replica_lag_is_independent_of_heartbeat_interval() -> None:
     run(main())
 
 
-@pytest.mark.patches
 def test_snapshot_stream_respects_disk_backpressure() -> None:
     async def main() -> None:
         world, leader = await start_three_hosts(SHORT_LOGS)
@@ -246,7 +239,6 @@ def test_snapshot_stream_respects_disk_backpressure() -> None:
     run(main())
 
 
-@pytest.mark.patches
 def test_hard_state_is_saved_in_order_during_snapshot_install() -> None:
     """The snapshot carries a new term, and an even higher term arrives during its installation."""
 
@@ -400,7 +392,6 @@ def test_slow_snapshot_stream_does_not_grow_log_without_bound() -> None:
     run(main())
 
 
-@pytest.mark.patches
 def test_no_flush_while_stream_blocks_compaction() -> None:
     """Each flush creates tables that must be compacted, so flush only if the log can be
     shortened."""
@@ -431,7 +422,6 @@ def test_no_flush_while_stream_blocks_compaction() -> None:
     run(main())
 
 
-@pytest.mark.patches
 def test_housekeeping_survives_step_down_during_snapshot_stream() -> None:
     """After stepping down, a replica knows only where the stream began, and not the follower's
     progress. The log may already be compacted past that index."""
@@ -563,7 +553,6 @@ def test_reads_and_commands_fail_when_node_stops() -> None:
 # Between the completion of a save and the step in which the replica learns of it
 
 
-@pytest.mark.patches
 def test_heartbeat_reply_never_reports_less_than_acknowledged() -> None:
     """If a follower reports less than it acknowledged, its leader assumes data loss and stops
     counting it. Messages are also handled just after a save completes, and must not be acknowledged

@@ -242,7 +242,6 @@ def test_leader_with_unsaved_entries_skips_fast_path() -> None:
     assert replica.try_idle_tick(replica.deadline) is None
 
 
-@pytest.mark.patches
 @pytest.mark.parametrize("question", [b"", b"q"])
 def test_fast_reply_handling_matches_general_path(question: bytes) -> None:
     short, long = resting_leader(), resting_leader()

@@ -333,7 +333,7 @@ def test_lease_message_is_an_unsolicited_read_reply_to_older_versions(
 
 @pytest.mark.parametrize(
     "seed",
-    [0, *(pytest.param(n, marks=pytest.mark.release) for n in range(1, 40))],
+    [0, *(pytest.param(n, marks=pytest.mark.long) for n in range(1, 40))],
     ids=lambda seed: f"seed{seed}",
 )
 def test_no_leader_is_elected_during_a_lease_under_faults(seed: int) -> None:
@@ -373,7 +373,6 @@ def test_leased_reads_need_no_future_and_renew_the_lease() -> None:
     run(main())
 
 
-@pytest.mark.patches
 def test_leased_read_waits_until_the_commit_index_is_applied() -> None:
     async def main() -> None:
         _, leader = await hosted_group()

@@ -227,7 +227,7 @@ def test_unexpected_entry_from_log_store_asserts() -> None:
         log.slice(at(1), at(3), BIG)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @given(st.data())
 def test_the_log_behaves_like_a_list(data: st.DataObject) -> None:
     """Compare random appends, truncations, saves, compactions and resets with a plain list."""

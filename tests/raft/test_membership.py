@@ -126,7 +126,7 @@ def test_members_lists_each_replica_once_in_order() -> None:
     assert members(at)[ReplicaId(2)] == member(2)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @given(st.data())
 def test_random_changes_preserve_membership_invariants(data: st.DataObject) -> None:
     """Member lists stay sorted, only the old and new voters overlap, and IDs are never reused."""

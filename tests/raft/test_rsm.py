@@ -619,7 +619,6 @@ async def test_predecoded_commands_are_not_used_for_replaced_entry(scene: Scene)
     assert [type(outcome) for outcome in await ours] == [NotLeader]
 
 
-@pytest.mark.patches
 @in_loop
 async def test_each_rejected_command_is_counted_and_gets_its_own_error(
     scene: Scene,

@@ -628,7 +628,7 @@ TABLE: Final = (
 )
 
 
-@pytest.mark.release
+@pytest.mark.long
 @pytest.mark.parametrize("guard", TABLE, ids=[f"{guard.id}-{guard.what}" for guard in TABLE])
 def test_random_runs_detect_broken_safeguard(
     guard: Safeguard, monkeypatch: pytest.MonkeyPatch
@@ -644,7 +644,7 @@ def test_random_runs_detect_broken_safeguard(
     pytest.fail(f"{guard.seeds} runs without {guard.id}, and nothing noticed")
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_random_runs_pass_without_mutation() -> None:
     """The control: the runs that detect the mutations must pass on unmodified code."""
     kinds = {(guard.faults, repr(guard.knobs)): guard for guard in TABLE}

@@ -23,7 +23,7 @@ async def three() -> ChaosWorld:
     return world
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("seconds", [0.1, 0.25, 0.5])
 def test_leader_is_elected_when_votes_outlast_election_timeout(seconds: float) -> None:
     """A vote costs a sync on the candidate and one on the voter. A healthy group must still
@@ -69,7 +69,7 @@ def test_candidate_waits_for_slow_votes_instead_of_new_term() -> None:
     assert run(main()) < 10
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_no_leadership_transfer_when_all_disks_are_slow() -> None:
     """Syncs complete at different times, so some followers are always ahead of the leader's disk.
     That does not mean that they are faster."""
@@ -117,7 +117,7 @@ def test_a_learner_on_a_slow_disk_becomes_a_voter() -> None:
     run(main())
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_abandoned_reads_on_stalled_follower_do_not_accumulate() -> None:
     async def main() -> int:
         world = await three()

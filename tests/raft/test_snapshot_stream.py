@@ -10,8 +10,6 @@ from raft.errors import BadChunk
 from raft.host.snapshot_stream import ChunkReply, SnapshotChunk, SnapshotReceiver, SnapshotSender
 from raft.types import EntryId, Index, ReplicaId, SnapshotMeta, Term
 
-pytestmark = pytest.mark.patches
-
 N1, N2, N3 = ReplicaId(1), ReplicaId(2), ReplicaId(3)
 META = SnapshotMeta(EntryId(Index(7), Term(2)))
 

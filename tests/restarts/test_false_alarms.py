@@ -26,7 +26,7 @@ from tests.restarts.cluster import (
 from tests.restarts.ledger import Ledger
 from tests.support.processes import ForkServer
 
-pytestmark = [pytest.mark.release, pytest.mark.retryable, pytest.mark.timing]
+pytestmark = [pytest.mark.long, pytest.mark.retryable, pytest.mark.timing]
 
 SECONDS: Final = float(os.environ.get("FALSE_ALARM_SECONDS", "5"))
 

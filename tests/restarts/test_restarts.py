@@ -12,7 +12,7 @@ from tests.restarts.cluster import PORT_OFFSETS, SERVER_TLS, Profile, secure_clu
 from tests.restarts.oracle import Oracle
 from tests.support.processes import wait_for
 
-pytestmark = [pytest.mark.release, pytest.mark.retryable, pytest.mark.timing]
+pytestmark = [pytest.mark.long, pytest.mark.retryable, pytest.mark.timing]
 
 CASES: Final = {str(case): case for case in all_cases()}
 GATE_SAMPLE: Final = (
@@ -56,7 +56,6 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SharedCluster]:
         yield shared
 
 
-@pytest.mark.gate
 def test_the_cases_cover_every_file_setting_and_port(shared: SharedCluster) -> None:
     shared.close()  # Repairs leave the damaged files behind.
     with shared.use(SERVER_TLS) as oracle:
@@ -81,7 +80,6 @@ def test_the_cases_cover_every_file_setting_and_port(shared: SharedCluster) -> N
         assert not unknown, "add these kinds of files to inventory.py"
 
 
-@pytest.mark.gate
 @pytest.mark.parametrize("case", [CASES[name] for name in GATE_SAMPLE], ids=str)
 def test_common_damage_is_diagnosed_or_harmless(shared: SharedCluster, case: Case) -> None:
     with shared.use(case.profile) as oracle:

@@ -1,4 +1,4 @@
-"""Runs a campaign of the workload that mixes all features: `make robustness`.
+"""Runs a campaign of the workload that mixes all features.
 
 The exit status is 1 if a seed fails, or if a campaign of at least 300 seeds never reaches one of
 the situations in `probes.py`.

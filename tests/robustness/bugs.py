@@ -281,7 +281,7 @@ BUGS: dict[str, tuple[Callable[[pytest.MonkeyPatch], None], tuple[str, ...]]] = 
         ),
         ("exports", "ttl", "stalls"),
     ),
-    # Regressions: bugs that the product had, or that the other quick tests missed.
+    # Regressions: bugs that the product had, or that the other ordinary tests missed.
     "a prefix restore fails on a collection that a gateway creates meanwhile": (
         Edit("shardkv.transfer.row_import", "(await read_row(key)).version", "False"),
         (*LARGE, "points"),

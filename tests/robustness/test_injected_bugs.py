@@ -14,13 +14,14 @@ from tests.robustness.bugs import BUGS, REDIS, focused_plan, injected
 from tests.robustness.campaign import LENGTH, simulate
 from tests.robustness.generator import generate
 
+pytestmark = pytest.mark.long
+
 SEEDS = range(1, 151)
 CAMPAIGN_SEEDS = range(1, 301)
 TOO_RARE = {"a prefix restore fails on a collection that a gateway creates meanwhile"}
 """A search for these takes minutes, so only their stored plans are tested."""
 
 
-@pytest.mark.release
 @pytest.mark.parametrize("name", [name for name in BUGS if name not in TOO_RARE])
 def test_the_workload_finds_the_bug(name: str) -> None:
     plans = (focused_plan(name, seed) for seed in SEEDS)

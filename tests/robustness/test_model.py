@@ -20,8 +20,6 @@ from tests.support.redis_wire import real_server
 REDIS_FEATURES = (*COLLECTIONS, "redis0", "ttl", "prefix_deletes", "scripts", "databases")
 
 
-@pytest.mark.smoke("backup_model")
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "name",
     [
@@ -37,7 +35,7 @@ def test_the_model_imports_nothing_from_the_product(name: str) -> None:
     assert not {module.split(".")[0] for module in modules} & {"shardkv", "raft", "labrpc"}
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_redis_model_agrees_with_a_real_server(tmp_path: Path) -> None:
     async def ask(*commands: list[str]) -> Any:
         return ask_redis_py(client, *commands)

@@ -11,14 +11,11 @@ from tests.robustness.campaign import simulate
 from tests.robustness.generator import FEATURES, generate
 from tests.robustness.steps import Plan
 
-pytestmark = pytest.mark.patches
 
-
-@pytest.mark.smoke(
+@pytest.mark.long_except(
     "an export gives a replaced collection the TTL of the listed one",
     "a prefix restore overwrites a value",
 )
-@pytest.mark.slow
 @pytest.mark.parametrize("name", BUGS)
 def test_a_stored_plan_agrees_with_the_model(name: str) -> None:
     result = simulate(Plan.load(plan_path(name)))
@@ -26,7 +23,7 @@ def test_a_stored_plan_agrees_with_the_model(name: str) -> None:
     assert not result.failure, result.report(f"--plan {plan_path(name)}")
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("name", BUGS)
 def test_a_stored_plan_still_detects_its_bug(name: str) -> None:
     with injected(name):
@@ -42,7 +39,6 @@ def test_every_stored_plan_belongs_to_one_bug() -> None:
     assert sorted(PLANS.iterdir()) == sorted(map(plan_path, BUGS))
 
 
-@pytest.mark.slow
 def test_a_saved_plan_loads_unchanged(tmp_path: Path) -> None:
     plan = generate(1, 20, required=FEATURES)
 
@@ -51,7 +47,7 @@ def test_a_saved_plan_loads_unchanged(tmp_path: Path) -> None:
     assert Plan.load(tmp_path / "saved.plan") == plan
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_command_saves_a_failure_and_prints_how_to_replay_it(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -1,24 +1,21 @@
-"""Runs some seeds of the workload that mixes all features. `make robustness` runs many more."""
+"""Runs some seeds of the workload that mixes all features. A campaign runs many more."""
 
 import pytest
 
 from tests.robustness.campaign import Result, run_seed, shrink, simulate
 from tests.robustness.generator import generate
 from tests.robustness.steps import BACKUP_OPS, Call, Event, Plan, Stall, StallPoint, Step
-from tests.support.seeds import some
-
-pytestmark = pytest.mark.patches
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", some(range(1, 41), quick=3))
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(1, 41))
 def test_every_outcome_agrees_with_the_model(seed: int) -> None:
     result = run_seed(seed)
 
     assert not result.failure, result.report()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_points_and_restores_agree_with_the_model() -> None:
     result = simulate(generate(13, 15, required=("points",)))
 
@@ -26,7 +23,7 @@ def test_points_and_restores_agree_with_the_model() -> None:
     assert dict(result.calls).keys() >= {*BACKUP_OPS}
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_seed_always_gives_the_same_plan() -> None:
     assert generate(5, 50) == generate(5, 50) != generate(6, 50)
 

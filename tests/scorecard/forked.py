@@ -19,7 +19,6 @@ import pytest
 OPTIONS: Final = (
     "-o",
     "addopts=--import-mode=importlib -p no:schemathesis -p no:anyio",
-    "--hypothesis-profile=ci",
     *("-p", "no:cacheprovider", "-p", "no:xdist", "-p", "no:terminal"),
 )
 SLOWDOWN_MAX: Final = 5

@@ -69,7 +69,7 @@ def test_names_are_unique_and_do_not_depend_on_line_numbers(tmp_path):
         assert names == ["Log.sync: omit flush()", "Log.sync: omit flush() #2"]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_every_equivalent_mutant_exists_and_has_a_reason():
     existing = {(path, mutant.name) for path in core_modules() for mutant in mutants(ROOT / path)}
     reviewed = equivalent_mutants()
@@ -90,8 +90,7 @@ sys.exit(mistakes.main())
 """
 
 
-@pytest.mark.release
-@pytest.mark.gate
+@pytest.mark.long
 def test_the_tool_fails_until_the_tests_detect_every_mutant(tmp_path):
     target = Path("raft/core/quorum.py")
     lines = [mutant.change.line for mutant in mutants(ROOT / target) if mutant.function == "tally"]
@@ -156,7 +155,7 @@ forked.with_collected_tests(sys.argv[1:], run, "--capture=no")
 """
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_deadlocked_test_fails_and_the_next_one_runs(tmp_path):
     (file := tmp_path / "test_deadlock.py").write_text(DEADLOCK)
 

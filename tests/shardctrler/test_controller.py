@@ -93,7 +93,7 @@ def test_refusals_reach_the_client_with_their_reason() -> None:
     run(main())
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(4))
 def test_concurrent_changes_are_serialized_and_conflicts_reported(seed: int) -> None:
     """Each acknowledged change creates one configuration, and each rejected change creates none."""
@@ -129,7 +129,7 @@ def test_concurrent_changes_are_serialized_and_conflicts_reported(seed: int) -> 
     run(main())
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(20))
 def test_clients_change_exactly_once_through_losses_and_crashes(seed: int) -> None:
     """Ten clients each join a group, join another and let it leave (6.5840, ConcurrentLeaveJoin),

@@ -64,7 +64,7 @@ def splits(total: int, parts: int) -> Iterator[tuple[int, ...]]:
             yield (first, *rest)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("groups", [1, 2, 3, 4, 5])
 @pytest.mark.parametrize("nshards", range(1, 17))
 def test_any_distribution_is_balanced_with_the_fewest_moves(nshards: int, groups: int) -> None:
@@ -97,7 +97,7 @@ def reachable(nshards: int, groups: int, changes: int) -> dict[tuple[Shards, fro
     return seen
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("nshards", "groups", "changes", "states"),
     [
@@ -118,7 +118,7 @@ def test_every_sequence_of_joins_and_leaves_stays_balanced_by_fewest_moves(
         assert max(seen.values()) < changes, "more changes must not reach new states"
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("nshards", [5, 12, 16])
 def test_multi_group_changes_are_balanced_with_the_fewest_moves(nshards: int) -> None:
     """Go from every state that 5 groups reach within 4 changes to every other set of groups."""

@@ -368,7 +368,7 @@ def random_change(rng: Random, views: list[View]) -> Change | None:
     )
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("release", ["0.1.0", "0.3.0", "0.9.0"])
 def test_a_released_replica_derives_the_same_rows_below_level_9(
     release: str, tmp_path: Path

@@ -1,4 +1,4 @@
-"""Tests for `shardkv://` paths in data libraries. `make release-tests` installs the libraries."""
+"""Tests for `shardkv://` paths in data libraries. `make long-tools` installs the libraries."""
 
 import os
 from collections.abc import Iterator
@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-pytestmark = pytest.mark.release
+pytestmark = pytest.mark.long
 
 
 @pytest.fixture(scope="module")

@@ -53,17 +53,17 @@ class Fixtures(AbstractFixtures):  # type: ignore[misc]
         return False
 
 
-@pytest.mark.release
+@pytest.mark.long
 class TestCopy(Fixtures, AbstractCopyTests):  # type: ignore[misc]
     pass
 
 
-@pytest.mark.release
+@pytest.mark.long
 class TestGet(Fixtures, AbstractGetTests):  # type: ignore[misc]
     pass
 
 
-@pytest.mark.release
+@pytest.mark.long
 class TestPut(Fixtures, AbstractPutTests):  # type: ignore[misc]
     pass
 
@@ -117,7 +117,7 @@ def kv(fs: ShardKVFileSystem) -> Iterator[shardkv.Store]:
 Opened = Callable[[ShardKVFileSystem, dict[str, str]], Any]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     "opened",
     [
@@ -220,7 +220,7 @@ def write_to(file, text):
 # In a cycle, a compressor may try to write its trailer after the file was discarded.
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
 @pytest.mark.filterwarnings("ignore:unclosed GzipFile:ResourceWarning")
-@pytest.mark.parametrize("in_cycle", [False, pytest.param(True, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("in_cycle", [False, pytest.param(True, marks=pytest.mark.long)])
 @pytest.mark.parametrize("wrapper", WRAPPERS)
 @pytest.mark.parametrize("writer", WRITERS)
 def test_unclosed_file_is_discarded_on_garbage_collection(fs, kv, writer, wrapper, in_cycle):
@@ -305,7 +305,7 @@ def test_existing_file_name_is_not_treated_as_a_glob(fs: ShardKVFileSystem, tmp_
     assert fs.find("p") == ["p/ab", "p/copy", "p/moved", "p/run1/x"]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_existing_directory_name_is_not_treated_as_a_glob(fs: ShardKVFileSystem) -> None:
     names = ["run1/a", "run1/b", "run[1]/a", "run[1]/c", "run[1]/d/e"]
     fs.pipe({name: name.encode() for name in names})
@@ -365,8 +365,7 @@ def test_moving_a_file_onto_itself_is_a_no_op(fs: ShardKVFileSystem) -> None:
     assert fs.cat_file("m/x") == b"1"
 
 
-@pytest.mark.smoke("to each other's places")
-@pytest.mark.slow
+@pytest.mark.long_except("to each other's places")
 @pytest.mark.parametrize(
     ("source", "target", "moved"),
     [
@@ -439,7 +438,7 @@ def test_plain_values_are_hidden_and_directories_are_listed(
     assert (datetime.now(UTC) - fs.modified("v/dir/file")).total_seconds() < 100
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_threads_share_a_store_and_a_closed_one_is_not_handed_out(
     fs: ShardKVFileSystem, options: dict[str, str]
 ) -> None:
@@ -506,7 +505,7 @@ def test_an_option_that_is_not_known_is_refused(tmp_path: Path) -> None:
 
 
 # fsspec leaves its own files open.
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
 @pytest.mark.parametrize("cache", ["blockcache", "filecache", "simplecache"])
 def test_files_are_read_through_the_caches_of_fsspec(
@@ -573,7 +572,6 @@ def test_an_except_block_can_write_a_whole_file_through_a_cache(fs, cached):
     assert fs.cat_file("f") == b"whole"
 
 
-@pytest.mark.slow
 def test_a_directory_is_shown_once_whatever_its_keys_are(tmp_path: Path) -> None:
     fs = ShardKVFileSystem(path=os.fspath(tmp_path / "store"), skip_instance_cache=True)
     with fs._use_store() as kv:

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = pytest.mark.retryable
+pytestmark = [pytest.mark.long, pytest.mark.retryable]
 
 PROGRAM = """
 import asyncio, sys
@@ -32,7 +32,6 @@ def run_frozen(body: str, *arguments: str, options: str = "") -> None:
     subprocess.run([sys.executable, "-c", program, *arguments], timeout=90, check=True)
 
 
-@pytest.mark.slow
 def test_embedded_stores_work_and_time_out(tmp_path: Path) -> None:
     body = """
 for path in (":memory:", sys.argv[1], sys.argv[1]):
@@ -42,7 +41,6 @@ for path in (":memory:", sys.argv[1], sys.argv[1]):
     run_frozen(body, str(tmp_path / "store"))
 
 
-@pytest.mark.slow
 def test_an_asyncio_store_names_the_frozen_clock() -> None:
     body = """
 try:
@@ -56,7 +54,6 @@ else:
     run_frozen("asyncio.run(open_async())", options="real_asyncio=True")
 
 
-@pytest.mark.release
 def test_a_test_cluster_starts_and_fails_over() -> None:
     body = """
 with shardkv.testing.LocalCluster() as cluster:

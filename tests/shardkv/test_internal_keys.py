@@ -74,7 +74,7 @@ def test_a_short_prefix_names_no_namespace(prefix):
     assert not table.names_a_namespace(prefix)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.usefixtures("tiny")
 def test_the_features_store_no_row_that_the_table_lacks(monkeypatch):
     monkeypatch.setattr(segment_gc, "RECHECK_SECONDS", 1.0)
@@ -100,17 +100,16 @@ def test_the_features_store_no_row_that_the_table_lacks(monkeypatch):
 # Listings, counts and deletes
 
 
-def _tier(interface, form):
-    if interface is not Python:
-        return [pytest.mark.slow if interface is DuringUpgrade else pytest.mark.release]
-    return [pytest.mark.slow] * (form is table.HOME)  # The segments' selections include most.
+def _marks(interface, form):
+    """The selections of the segments include most of those of their home key."""
+    return [pytest.mark.long] if interface is not Python or form is table.HOME else []
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("interface", "form"),
     [
-        pytest.param(each, form, marks=_tier(each, form), id=f"{each.__name__}-{form.name}")
+        pytest.param(each, form, marks=_marks(each, form), id=f"{each.__name__}-{form.name}")
         for each in (Python, Fenced, DuringUpgrade, Http, Grpc)
         for form in FORMS
     ],
@@ -120,16 +119,14 @@ async def test_bulk_operations_select_only_the_keys_that_users_named(interface, 
     await check(interface, selections_for(form), tmp_path)
 
 
-@pytest.mark.smoke("Fenced", "Http")
-@pytest.mark.slow
+@pytest.mark.long_except("Fenced", "Http")
 @pytest.mark.parametrize("interface", [Fenced, DuringUpgrade, Http, Grpc])
 @in_virtual_time
 async def test_every_interface_spares_rows_that_sort_into_a_range(interface, tmp_path):
     await check(interface, [*selections([]), Selected(b"{"), Selected(b"cart")], tmp_path)
 
 
-@pytest.mark.smoke("lock claims")
-@pytest.mark.slow
+@pytest.mark.long_except("lock claims")
 @each_form
 @in_virtual_time
 async def test_transactions_and_snapshots_list_the_same_keys_as_a_plain_listing(form):
@@ -181,8 +178,7 @@ async def check(interface, chosen, directory):
         await api.close()
 
 
-@pytest.mark.smoke("False-7-/-", "False-6-/-\\x00")
-@pytest.mark.slow
+@pytest.mark.long_except("False-7-/-", "False-6-/-\\x00")
 @pytest.mark.parametrize("prefix", [b"", b"\0", b"{", b"{cart}"])
 @pytest.mark.parametrize("delimiter", [None, b"/"])
 @pytest.mark.parametrize(("reverse", "level"), [(False, 7), (True, 7), (False, 6)])
@@ -262,7 +258,6 @@ async def test_a_home_that_another_program_overwrote_does_not_release_the_segmen
         assert await stored(world.kv) == ALL_KEYS
 
 
-@pytest.mark.slow
 @in_virtual_time
 async def test_deleting_a_copy_of_a_head_leaves_the_collection_whole():
     async with filled() as world:
@@ -306,8 +301,7 @@ async def test_a_delete_of_all_keys_spares_the_segments_of_an_unfinished_import(
 # Watches
 
 
-@pytest.mark.slow
-@pytest.mark.smoke("file chunks and records-False")
+@pytest.mark.long_except("file chunks and records-False")
 @pytest.mark.parametrize("existing", [False, True])
 @each_form
 @in_virtual_time
@@ -364,7 +358,7 @@ async def add_index(kv) -> None:
     assert kinds >= {indexes.CATALOG, indexes.ENTRY, indexes.GUARD, indexes.REVERSE}
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("interface", [Python, Http, Grpc])
 @in_virtual_time
 async def test_bulk_operations_select_no_row_of_an_index(interface, tmp_path):
@@ -384,7 +378,7 @@ async def test_bulk_operations_select_no_row_of_an_index(interface, tmp_path):
         await api.close()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @in_virtual_time
 async def test_no_listing_report_or_watch_shows_a_row_of_an_index(tmp_path):
     async with filled(is_empty=True) as world, await world.kv.watch("") as watch:
@@ -504,7 +498,7 @@ async def test_a_timeout_behind_a_locked_row_of_an_index_names_the_prefix_and_no
         assert "an index of 'user/'" in errors[0] and "shardkv" not in errors[0]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_gateway_shows_and_flushes_no_row_of_an_index():
     async def scenario(world: World) -> None:
         await add_index(world.kv)
@@ -529,7 +523,7 @@ PLACES = count()
 
 
 @each_form
-@pytest.mark.slow
+@pytest.mark.long
 @in_virtual_time
 async def test_an_export_and_import_gives_the_users_keys_and_whole_collections(form, tmp_path):
     async with filled() as source, filled(is_empty=True) as target:
@@ -563,7 +557,7 @@ async def test_an_import_writes_no_internal_row_that_a_file_has_by_itself(tmp_pa
         assert await stored(world.kv) == set()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_gateway_reads_the_examples_and_flushes_only_users_keys():
     async def scenario(world: World) -> None:
         await restore(world.kv)

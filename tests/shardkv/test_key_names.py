@@ -33,7 +33,7 @@ from tests.support.redis_keys import needed
 
 with_names = pytest.mark.parametrize(
     "names",
-    [pytest.param(FEW_NAMES, id="few"), pytest.param(NAMES, id="all", marks=pytest.mark.release)],
+    [pytest.param(FEW_NAMES, id="few"), pytest.param(NAMES, id="all", marks=pytest.mark.long)],
 )
 
 
@@ -55,9 +55,9 @@ async def listed(kv, prefix=b"", **options):
     return [row.key async for row in kv.list(prefix, **options)]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @with_names
-@pytest.mark.parametrize("interface", [Python, pytest.param(DuringUpgrade, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("interface", [Python, DuringUpgrade])
 @in_virtual_time
 async def test_a_range_delete_takes_the_rows_of_exactly_the_names_in_it(interface, names, tmp_path):
     claims = {claim_prefix(name) + ID * 2: b"holder" for name in lockable(names)}
@@ -77,7 +77,7 @@ async def test_a_range_delete_takes_the_rows_of_exactly_the_names_in_it(interfac
         assert await stored(kv) == {*claims}
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @with_names
 @pytest.mark.parametrize("interface", [Python, Http, Grpc])
 @in_virtual_time
@@ -96,7 +96,7 @@ async def test_a_prefix_selects_exactly_the_keys_that_start_with_it(interface, n
         await api.close()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @with_names
 @pytest.mark.parametrize("reverse", [False, True])
 @in_virtual_time
@@ -111,7 +111,7 @@ async def test_a_listing_continues_after_any_key(names, reverse):
             token = page.token
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @in_virtual_time
 async def test_a_url_can_name_any_key(tmp_path):
     async with filled(is_empty=True) as world:
@@ -123,7 +123,6 @@ async def test_a_url_can_name_any_key(tmp_path):
         await front.close()
 
 
-@pytest.mark.slow
 @in_virtual_time
 async def test_a_view_can_read_every_key_that_it_lists():
     async with filled(is_empty=True) as world:
@@ -135,7 +134,7 @@ async def test_a_view_can_read_every_key_that_it_lists():
         assert list(values.values()) == sorted(NAMES)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @with_names
 @in_virtual_time
 async def test_siblings_are_found_by_their_key_and_by_its_prefix(names):
@@ -152,7 +151,7 @@ async def test_siblings_are_found_by_their_key_and_by_its_prefix(names):
             assert {row.key async for row in unlisted_siblings(kv, name, False)} == elsewhere
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("kind", [None, "jsonl", "csv", "json"])
 @in_virtual_time
 async def test_an_export_and_import_preserves_every_key_and_value(kind, tmp_path):
@@ -168,7 +167,7 @@ async def test_an_export_and_import_preserves_every_key_and_value(kind, tmp_path
         assert await redis_large.stored(target.kv) == rows
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @with_names
 @in_virtual_time
 async def test_an_import_under_a_prefix_renames_collections_and_siblings(names, tmp_path):
@@ -184,7 +183,7 @@ async def test_an_import_under_a_prefix_renames_collections_and_siblings(names, 
         assert len(needed(rows)) == 3 * len(names)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @with_names
 @in_virtual_time
 async def test_locks_leases_and_watches_accept_any_name(names):
@@ -206,7 +205,7 @@ async def test_locks_leases_and_watches_accept_any_name(names):
         assert await stored(kv) == set()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @with_names
 @in_virtual_time
 async def test_a_file_of_any_name_survives_an_export_and_import(names, tmp_path):
@@ -227,7 +226,7 @@ async def test_a_file_of_any_name_survives_an_export_and_import(names, tmp_path)
         await asyncio.gather(*map(check, names))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @with_names
 def test_the_gateway_lists_sweeps_and_flushes_collections_of_any_name(names, monkeypatch):
     monkeypatch.setattr(segment_gc, "RECHECK_SECONDS", 1.0)

@@ -57,7 +57,6 @@ def words(alphabet: bytes, length_max: int) -> list[bytes]:
     return [bytes(each) for n in range(length_max + 1) for each in product(alphabet, repeat=n)]
 
 
-@pytest.mark.slow
 def test_an_internal_key_has_its_form_whatever_its_name() -> None:
     seen = {table.SWEEPER}  # It contains no name.
     for name in (*NAMES, *TAGGED):
@@ -148,7 +147,7 @@ def test_only_the_first_hash_tag_decides_the_shard() -> None:
         assert pinned_shard(routing, key) == (routing(key) if tag else None), key
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_permission_covers_the_keys_of_exactly_the_names_with_its_prefix() -> None:
     for name in WITHOUT_BRACES:
         keys = [name, b"{%b}" % name, *map(b"".join, derived_keys(name).values())]
@@ -175,7 +174,6 @@ def test_csv_escapes_are_reversible_for_every_mix_of_special_characters() -> Non
             assert (unescape(cell) if is_escaped else cell.encode()) == key
 
 
-@pytest.mark.slow
 def test_the_range_of_a_prefix_holds_exactly_the_keys_that_start_with_it() -> None:
     edges = words(b"\0\1\xfe\xff", 3)
     for prefix in (*edges, *NAMES):
@@ -187,7 +185,6 @@ def test_the_range_of_a_prefix_holds_exactly_the_keys_that_start_with_it() -> No
         assert select(b"", prefix, end).scope == prefix
 
 
-@pytest.mark.slow
 def test_the_scope_of_a_range_is_a_prefix_of_all_its_keys() -> None:
     keys = words(b"\0\1\xfe\xff", 3)
     for start, end in product(keys, [*keys, None]):

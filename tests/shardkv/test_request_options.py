@@ -32,7 +32,7 @@ from tests.support.options import cli_endpoints, grpc_endpoints, http_endpoints,
 from tests.support.options.cluster import HINTED_PREFIX, Cluster, key_in_other_shard, shard_of
 from tests.support.options.endpoint import WATCH_SECONDS, Endpoint, Rejected, Reply
 
-pytestmark = [pytest.mark.patches, pytest.mark.filterwarnings("ignore:.* skipped 1 :UserWarning")]
+pytestmark = pytest.mark.filterwarnings("ignore:.* skipped 1 :UserWarning")
 
 INTERFACES = (http_endpoints, grpc_endpoints, python_endpoints, cli_endpoints)
 ENDPOINTS = [endpoint for interface in INTERFACES for endpoint in interface.endpoints()]

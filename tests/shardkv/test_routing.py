@@ -41,8 +41,6 @@ def test_first_nonempty_hash_tag_selects_the_shard(key: bytes, tag: bytes) -> No
     assert hash_tag(key) == tag
 
 
-@pytest.mark.smoke("2")
-@pytest.mark.slow
 @pytest.mark.parametrize("nshards", [1, 2, 10, 12, 64, 1000, 16384])
 def test_shards_own_contiguous_ranges_that_cover_all_slots_evenly(nshards: int) -> None:
     routing = SlotRouting(nshards)

@@ -119,7 +119,6 @@ def test_a_call_with_wrong_arguments_fails_where_it_is_made(tmp_path: Path) -> N
         assert kv.get("a") is None
 
 
-@pytest.mark.slow
 def test_generator_arguments_may_call_the_store(tmp_path: Path) -> None:
     """This includes keyword arguments and several generators in one call. They must not run on the
     event loop's thread, which would deadlock."""

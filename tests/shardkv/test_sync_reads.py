@@ -7,8 +7,9 @@ import pytest
 
 import shardkv
 
+pytestmark = pytest.mark.long
 
-@pytest.mark.slow
+
 def test_every_consistency_sessions_and_lists_without_asyncio(tmp_path: Path) -> None:
     with shardkv.open(tmp_path / "store", shards=8) as kv:
         seen = kv.session()
@@ -33,7 +34,6 @@ def test_every_consistency_sessions_and_lists_without_asyncio(tmp_path: Path) ->
         assert [row.key.decode() for row in more.rows] == keys[15:20]
 
 
-@pytest.mark.slow
 def test_list_iterator_can_be_abandoned_early(tmp_path: Path) -> None:
     with shardkv.open(tmp_path / "store", shards=8) as kv:
         for number in range(600):
@@ -46,7 +46,6 @@ def test_list_iterator_can_be_abandoned_early(tmp_path: Path) -> None:
         next(iter(kv.list()))
 
 
-@pytest.mark.slow
 def test_idempotent_write_is_deduplicated_across_reopen(tmp_path: Path) -> None:
     for _ in range(2):  # the second pass is a new process that does not know the outcome
         with shardkv.open(tmp_path / "store", shards=8) as kv:

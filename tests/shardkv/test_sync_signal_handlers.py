@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = pytest.mark.retryable
+pytestmark = [pytest.mark.long, pytest.mark.retryable]
 
 SCRIPT = """
 import signal, sys, time
@@ -33,7 +33,6 @@ with shardkv.open(sys.argv[1]) as kv:
 """
 
 
-@pytest.mark.slow
 def test_signal_handler_may_call_the_store_at_any_time(tmp_path: Path) -> None:
     """`Future.result` briefly holds the future's lock before it waits, and the event loop's thread
     needs that lock. A handler that calls the loop at that moment would deadlock."""

@@ -17,7 +17,6 @@ def kv(tmp_path: Path) -> Iterator[shardkv.Store]:
         yield store
 
 
-@pytest.mark.slow
 def test_watch_iterator_yields_each_changed_key(kv: shardkv.Store) -> None:
     kv.put("config/a", "0")
     changes = kv.watch("config/")
@@ -34,7 +33,6 @@ def test_watch_iterator_yields_each_changed_key(kv: shardkv.Store) -> None:
     assert change.version == kv.get_row(change.key).version
 
 
-@pytest.mark.slow
 def test_watch_with_existing_yields_current_values_first(kv: shardkv.Store) -> None:
     version = kv.put("boss", "n1")
 
@@ -43,7 +41,7 @@ def test_watch_with_existing_yields_current_values_first(kv: shardkv.Store) -> N
     assert list(changes) == []
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_watch_yields_more_keys_than_its_buffer_holds(kv: shardkv.Store) -> None:
     """The watch fetches more keys as the application consumes them."""
     kv.put_many({f"many/{number}": bytes(1_000) for number in range(6_000)})
@@ -55,7 +53,6 @@ def test_watch_yields_more_keys_than_its_buffer_holds(kv: shardkv.Store) -> None
             break
 
 
-@pytest.mark.slow
 def test_ctrl_c_loses_no_change(kv: shardkv.Store) -> None:
     """Ctrl-C arrives while the application waits for the next change, and the application
     continues."""
@@ -78,7 +75,6 @@ def test_ctrl_c_loses_no_change(kv: shardkv.Store) -> None:
         observed[change.key] = change.value
 
 
-@pytest.mark.slow
 def test_a_store_that_is_closed_ends_the_loops_of_other_threads(tmp_path: Path) -> None:
     """The loops end without an error, because nothing would catch it in those threads."""
     ended: list[object] = []
@@ -101,7 +97,6 @@ def test_a_store_that_is_closed_ends_the_loops_of_other_threads(tmp_path: Path) 
         store.watch("a")
 
 
-@pytest.mark.slow
 def test_watch_next_times_out_without_losing_changes(kv: shardkv.Store) -> None:
     """A call that times out must not consume a later change."""
     with kv.watch("next/") as changes:

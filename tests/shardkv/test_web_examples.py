@@ -53,7 +53,6 @@ def server(kv: shardkv.Store) -> Flask:
     return app
 
 
-@pytest.mark.slow
 def test_session_is_shared_across_servers_until_logout(kv: shardkv.Store) -> None:
     browser, other = server(kv).test_client(), server(kv).test_client()
     browser.post("/login/Ada")
@@ -70,7 +69,6 @@ def test_session_is_shared_across_servers_until_logout(kv: shardkv.Store) -> Non
     assert list(kv.list("session/")) == []
 
 
-@pytest.mark.slow
 def test_in_flight_request_does_not_undo_logout(kv: shardkv.Store) -> None:
     browser = server(kv).test_client()
     browser.post("/login/Ada")
@@ -81,7 +79,6 @@ def test_in_flight_request_does_not_undo_logout(kv: shardkv.Store) -> None:
     assert browser.get("/").text == "nobody"
 
 
-@pytest.mark.slow
 def test_logout_with_a_flashed_message_ends_the_session(kv: shardkv.Store) -> None:
     app = server(kv)
     browser, other_tab = app.test_client(), app.test_client()
@@ -193,7 +190,7 @@ def test_django_cache_timeouts_touch_and_delete(cache: Any, kv: shardkv.Store) -
     assert cache.get("k") is None
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_django_cache_clear_deletes_only_its_own_keys(cache: Any, kv: shardkv.Store) -> None:
     caches["other"].set("k", "stays")
     kv.put("greeting", "stays")

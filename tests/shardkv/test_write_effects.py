@@ -24,8 +24,6 @@ from tests.support.options import cli_endpoints, grpc_endpoints, http_endpoints,
 from tests.support.options.cluster import Cluster
 from tests.support.options.endpoint import Rejected
 
-pytestmark = pytest.mark.patches
-
 INTERFACES = (http_endpoints, grpc_endpoints, python_endpoints, cli_endpoints)
 ENDPOINTS = [endpoint for interface in INTERFACES for endpoint in interface.endpoints()]
 OPERANDS = {

@@ -1,4 +1,4 @@
-"""Checks the health signals of simulated clusters: `make signals`.
+"""Checks the health signals of simulated clusters.
 
 The exit status is 1 if a seed fails, or if a campaign of at least 1000 seeds never reaches one of
 the situations in `probes.py`.

@@ -22,7 +22,7 @@ CASES: Final = {
     "status-with-an-emptied-disk": _lasting("emptied disk")._replace(grace=None),
     "transfer-with-latency": Scenario((Action("latency"),), command=Action("transfer")),
 }
-"""The scenarios that `mutations.py` relies on. They run in the quick tier."""
+"""The scenarios that `mutations.py` relies on. `make test` runs them."""
 
 MORE_CASES: Final = {
     "wait-with-a-wrong-secret": _stop_after(Action("wrong secret")),

@@ -8,27 +8,26 @@ from tests.signals.cases import CASES, MORE_CASES
 from tests.signals.mutations import MUTATIONS, Mutation
 from tests.signals.runner import simulate
 from tests.signals.scenario import generate
-from tests.support.seeds import some
 
-slow = partial(pytest.param, marks=pytest.mark.slow)
+long = partial(pytest.param, marks=pytest.mark.long)
 
 
-@pytest.mark.parametrize("name", [*CASES, *map(slow, MORE_CASES)])
+@pytest.mark.parametrize("name", [*CASES, *map(long, MORE_CASES)])
 def test_signals_of_a_scripted_cluster_are_true(name: str) -> None:
     result = simulate((CASES | MORE_CASES)[name])
 
     assert result.violation is None, result.report()
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", some(range(2, 40), quick=8))
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(2, 40))
 def test_signals_of_a_generated_cluster_are_true(seed: int) -> None:
     result = simulate(generate(seed))
 
     assert result.violation is None, result.report()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("mutation", MUTATIONS, ids=lambda mutation: mutation.id)
 def test_a_mutation_breaks_the_expected_invariant(
     mutation: Mutation, monkeypatch: pytest.MonkeyPatch
@@ -40,6 +39,6 @@ def test_a_mutation_breaks_the_expected_invariant(
     assert result.violation and result.violation.rule == mutation.rule, result.report()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_seed_always_gives_the_same_trace() -> None:
     assert simulate(generate(1)).trace == simulate(generate(1)).trace

@@ -10,7 +10,7 @@ from tests.signals.cluster import Cluster
 from tests.signals.scenario import Scenario
 from tests.signals.terminal import Loop, Terminal
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 
 @pytest.mark.parametrize(

@@ -67,7 +67,7 @@ def abandon_after(step: str, *, leaders_die: bool = False) -> tuple[bool, float]
     return run(main(), seed=step)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(("step", "done"), [("prepare", False), ("commit", True)])
 def test_leaders_resolve_transaction_of_dead_client(step: str, done: bool) -> None:
     was_done, seconds = abandon_after(step)
@@ -76,7 +76,7 @@ def test_leaders_resolve_transaction_of_dead_client(step: str, done: bool) -> No
     assert 1.0 < seconds < 4.0
 
 
-@pytest.mark.release
+@pytest.mark.long
 @pytest.mark.parametrize(("step", "done"), [("prepare", False), ("commit", True)])
 def test_new_leaders_resolve_transaction_of_dead_client(step: str, done: bool) -> None:
     was_done, seconds = abandon_after(step, leaders_die=True)
@@ -129,7 +129,7 @@ def test_leader_reports_keys_blocked_by_unavailable_coordinator() -> None:
     run(main(), seed="a silent home")
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_unavailable_coordinator_does_not_block_other_resolutions(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -187,7 +187,7 @@ def test_unavailable_coordinator_does_not_block_other_resolutions(
     run(main(), seed="places")
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_coordinator_forgets_finished_transaction_of_dead_client() -> None:
     """The client finished every participant, but died before reporting that to the home shard."""
     was_done, seconds = abandon_after("finish")

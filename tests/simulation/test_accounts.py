@@ -16,7 +16,8 @@ from shardkv.errors import OutcomeUnknown, Unavailable
 from shardkv.store.async_store import AsyncStore
 from simulator.cluster import SimCluster
 from simulator.nemesis import FAULTS, Nemesis
-from tests.support.seeds import some
+
+pytestmark = pytest.mark.long
 
 ACCOUNTS = 100
 OPENING = 100
@@ -101,7 +102,7 @@ async def move(admin: ControllerClient, chance: RngStreams) -> None:
             continue
 
 
-@pytest.mark.parametrize("seed", some(range(16), quick=0))
+@pytest.mark.parametrize("seed", range(16))
 def test_total_balance_is_preserved_under_faults(seed: int) -> None:
     done, seen = run(moved(seed), seed=f"accounts {seed}")
 

@@ -10,7 +10,6 @@ from labrpc.sim.loop import run
 from labrpc.transport import Address
 from simulator.cluster import SimCluster
 from simulator.scenario import RunFailed, ScenarioConfig, play
-from tests.support.seeds import some
 
 REUSE = ScenarioConfig(seconds=4.0, faults=("address-reuse",))
 SEEDS = range(1, 7)
@@ -54,8 +53,8 @@ def test_the_cluster_and_its_clients_recover_once_names_are_correct(stale: dict[
     run(main(), seed="reuse")
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", some(SEEDS))
+@pytest.mark.long
+@pytest.mark.parametrize("seed", SEEDS)
 def test_no_invariant_breaks_under_address_reuse(seed: int) -> None:
     outcome, _ = play(seed, REUSE)
 
@@ -63,7 +62,7 @@ def test_no_invariant_breaks_under_address_reuse(seed: int) -> None:
     assert seed != SEEDS[0] or outcome.probes["wrong peer at a reused address"]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_simulator_catches_a_transport_that_accepts_any_peer(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -20,8 +20,6 @@ from shardkv.group.server.service import StoreService
 from shardkv.protocol.kv import Get, Status, decode_reply, encode_frame
 from simulator.cluster import SimCluster
 
-pytestmark = pytest.mark.slow
-
 
 def shed_scans(services):
     """Return a replacement for `TimeSlice.run` in which no scan gets its turn."""
@@ -85,6 +83,7 @@ def play(monkeypatch):
     return lambda scenario: run(main(scenario))
 
 
+@pytest.mark.long
 def test_a_shed_write_is_never_applied(play):
     async def scenario(scene, kv):
         with scene.full_queues():
@@ -102,6 +101,7 @@ def test_a_shed_write_is_never_applied(play):
     play(scenario)
 
 
+@pytest.mark.long
 def test_a_rejected_retry_of_an_applied_write_has_an_unknown_outcome(play):
     async def scenario(scene, kv):
         server = scene.leader.groups[scene.gid]
@@ -126,6 +126,7 @@ def test_a_rejected_retry_of_an_applied_write_has_an_unknown_outcome(play):
     play(scenario)
 
 
+@pytest.mark.long
 def test_locks_and_leases_are_renewed_and_released_while_nothing_else_is_admitted(
     play, monkeypatch
 ):
@@ -153,6 +154,7 @@ def test_locks_and_leases_are_renewed_and_released_while_nothing_else_is_admitte
     play(scenario)
 
 
+@pytest.mark.long
 def test_bulk_work_waits_beyond_the_default_timeout_but_not_beyond_an_explicit_one(play):
     async def scenario(scene, kv):
         async def export():
@@ -174,6 +176,7 @@ def test_bulk_work_waits_beyond_the_default_timeout_but_not_beyond_an_explicit_o
     play(scenario)
 
 
+@pytest.mark.long
 def test_a_client_sends_few_frames_to_a_node_that_rejects_them(play):
     async def scenario(scene, kv):
         with scene.full_queues():
@@ -188,6 +191,7 @@ def test_a_client_sends_few_frames_to_a_node_that_rejects_them(play):
     play(scenario)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_annotated", [True, False])
 def test_only_new_clients_are_told_when_to_retry(play, is_annotated):
     """Released clients reject a reply that has another field."""
@@ -219,6 +223,7 @@ def test_a_write_that_was_held_beyond_its_deadline_is_not_proposed(play):
     play(scenario)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("ttl", [KEEP, 600])
 def test_a_commit_that_is_slower_than_any_attempt_is_acknowledged(play, ttl):
     async def scenario(scene, kv):
@@ -236,6 +241,7 @@ def test_a_commit_that_is_slower_than_any_attempt_is_acknowledged(play, ttl):
     play(scenario)
 
 
+@pytest.mark.long
 def test_a_burst_on_slow_disks_succeeds(play):
     async def scenario(scene, kv):
         await asyncio.gather(*[kv.put(f"burst/{n}", "") for n in range(1500)])

@@ -27,13 +27,12 @@ from simulator.history import History
 from simulator.memory_backups import MemorySink
 from simulator.node import CLUSTER
 from simulator.workload import Workload, WorkloadConfig
-from tests.support.seeds import some
 from tests.support.simulated_backups import keys_in, make_cluster
 from tests.support.storage import G1, ONE_VOTER, Storage, entry_id, record
 
 
-@pytest.mark.release
-@pytest.mark.parametrize("seed", some(range(1, 7)))
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(1, 7))
 def test_backup_under_moves_and_crashes_is_consistent_or_fails(seed: int) -> None:
     """A backup holds every write acknowledged before it began, and each key only once."""
     name = f"storm/{seed}"
@@ -102,7 +101,7 @@ def test_backup_under_moves_and_crashes_is_consistent_or_fails(seed: int) -> Non
     assert taken > 0, "no backup succeeded, so the run checked none"
 
 
-@pytest.mark.release
+@pytest.mark.long
 def test_abandoned_backup_streams_are_released() -> None:
     """Nodes free the streams of a crashed backup client after a timeout."""
 
@@ -129,7 +128,6 @@ def test_abandoned_backup_streams_are_released() -> None:
     run(main())
 
 
-@pytest.mark.slow
 def test_backup_chunk_can_be_retried_but_not_skipped() -> None:
     async def main() -> None:
         cluster = make_cluster("chunks")

@@ -8,10 +8,11 @@ from shardkv.cluster.backup.completion import report_completion, serve_completio
 from shardkv.protocol.admin import CLOCK
 from tests.support.backup_runs import quiet_cluster
 
+pytestmark = pytest.mark.long
+
 NOW, DAY = 1_800_000_000, 86400
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("errors", "own_error", "old_nodes", "blamed"),
     [

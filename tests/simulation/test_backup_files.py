@@ -13,8 +13,9 @@ from shardkv.protocol.files import chunk_key, decode_chunk, decode_head, is_head
 from shardkv.recipes.files import Files
 from shardkv.util.rate_limit import RateLimit
 from simulator.memory_backups import MemorySink
-from tests.support.seeds import some
 from tests.support.simulated_backups import keys_in, make_cluster
+
+pytestmark = pytest.mark.long
 
 DATA = Random(5).randbytes(1_100_000)
 TTL_ENTRY = b"l"
@@ -41,8 +42,7 @@ def files_in(cut: ConsistentCut, memory: MemorySink) -> int:
     return len(heads)
 
 
-@pytest.mark.release
-@pytest.mark.parametrize("seed", some(range(5)))
+@pytest.mark.parametrize("seed", range(5))
 def test_backup_has_only_complete_files_under_concurrent_writes(seed: int) -> None:
     async def main() -> None:
         cluster = make_cluster(f"files/{seed}")

@@ -33,8 +33,7 @@ async def join_or_leave(scene: Scene, step: int) -> None:
         await scene.controller.join([scene.cluster.joining(3)])
 
 
-@pytest.mark.smoke("full-outage", "full-new configuration")
-@pytest.mark.slow
+@pytest.mark.long_except("full-outage", "full-new configuration")
 @pytest.mark.parametrize("disturbance", ["outage", "write", "new configuration"])
 @pytest.mark.parametrize("kind", STEPS)
 @in_virtual_time

@@ -14,11 +14,12 @@ from shardkv.util.rate_limit import RateLimit
 from simulator.memory_backups import MemorySink
 from tests.support.simulated_backups import make_cluster
 
+pytestmark = pytest.mark.long
+
 BYTES_PER_SECOND = 100_000
 VALUES = {f"k{number}": bytes(10_000) for number in range(60)}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("situation", "is_paced"),
     [("idle", False), ("writes", True), ("explicit rate", True), ("older nodes", True)],

@@ -24,7 +24,7 @@ from simulator.cluster import SimCluster
 ONE, TWO = GroupId(1), GroupId(2)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_concurrent_transactions_exceeding_a_frame_all_commit() -> None:
     """At every step of the protocol, their combined size exceeds the frame limit."""
 
@@ -46,8 +46,7 @@ def test_concurrent_transactions_exceeding_a_frame_all_commit() -> None:
     run(main(), seed="large")
 
 
-@pytest.mark.slow
-@pytest.mark.patches
+@pytest.mark.long
 def test_client_limits_in_flight_transaction_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each transaction that commits or is rejected frees its share of the limit."""
     monkeypatch.setattr(shared_state, "OPERATIONS_BYTES_MAX", 10_000)
@@ -68,8 +67,7 @@ def test_client_limits_in_flight_transaction_bytes(monkeypatch: pytest.MonkeyPat
     run(main(), seed="bound")
 
 
-@pytest.mark.slow
-@pytest.mark.patches
+@pytest.mark.long
 def test_client_frees_outcomes_promptly_when_coordinator_is_full(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -102,7 +100,6 @@ def test_client_frees_outcomes_promptly_when_coordinator_is_full(
     run(main(), seed="full")
 
 
-@pytest.mark.slow
 def test_overloaded_group_admits_only_steps_that_release_locks() -> None:
     """Other steps in the same frame are rejected, because they would add to the overload."""
 

@@ -49,7 +49,6 @@ from simulator.scenario import ScenarioConfig, play
 from tests.support.clerks import on_the_loop
 from tests.support.limited_users import AuthorizedCluster, with_users
 from tests.support.older_nodes import run_as_older
-from tests.support.seeds import release_except
 from tests.support.users import WRITER
 
 SHARDS = 8
@@ -137,7 +136,7 @@ def written(found: Mapping[bytes, bytes | None]) -> set[bytes]:
     return {key for key, value in found.items() if value == b"new"}
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("groups", [1, 2])
 def test_keys_share_commands_and_get_their_own_versions(groups: int) -> None:
     async def scenario(world: World) -> None:
@@ -159,7 +158,7 @@ def test_keys_share_commands_and_get_their_own_versions(groups: int) -> None:
     simulate(scenario, groups)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(("older", "commands"), [(None, (1, 0)), (NEWEST_FORMAT - 1, (0, 160))])
 def test_deletes_share_a_command_once_every_node_reads_removals(older, commands) -> None:
     async def scenario(world: World) -> None:
@@ -175,7 +174,6 @@ def test_deletes_share_a_command_once_every_node_reads_removals(older, commands)
     simulate(scenario, older=older)
 
 
-@pytest.mark.slow
 def test_a_retried_chunk_of_deletes_reports_what_its_first_attempt_found() -> None:
     async def scenario(world: World) -> None:
         await world.other.put_many(VALUES)
@@ -194,7 +192,7 @@ def test_a_retried_chunk_of_deletes_reports_what_its_first_attempt_found() -> No
     simulate(scenario)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_fenced_deletes_report_their_keys_from_other_groups_than_the_locks() -> None:
     async def scenario(world: World) -> None:
         present = dict([*VALUES.items()][:60])
@@ -220,7 +218,7 @@ BAD_ROWS: dict[type[ShardKVError], tuple[Any, Any]] = {
 }
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_bad_keys_fail_alone_and_the_first_one_is_reported() -> None:
     async def scenario(world: AuthorizedCluster) -> None:
         await world.ops.put(b"raises the feature level", b"", ttl=0.5)
@@ -254,7 +252,6 @@ def test_get_many_reports_the_first_key_that_fails() -> None:
     with_users(scenario)
 
 
-@pytest.mark.slow
 def test_a_locked_key_neither_delays_nor_fails_the_others() -> None:
     async def scenario(world: World) -> None:
         release = await world.lock(LOCKED_KEY)
@@ -289,7 +286,6 @@ def test_a_shard_without_free_sessions_fails_only_its_own_keys() -> None:
     simulate(scenario)
 
 
-@pytest.mark.slow
 def test_a_chunk_that_is_split_after_its_deadline_reports_no_negative_timeout() -> None:
     async def scenario(world: World) -> None:
         async def refuse_late(send: Send) -> bytes:
@@ -307,7 +303,6 @@ def test_a_chunk_that_is_split_after_its_deadline_reports_no_negative_timeout() 
     simulate(scenario)
 
 
-@pytest.mark.slow
 def test_a_chunk_whose_reply_is_lost_is_applied_once() -> None:
     async def scenario(world: World) -> None:
         async def lose_reply(send: Send) -> bytes:
@@ -327,7 +322,7 @@ def test_a_chunk_whose_reply_is_lost_is_applied_once() -> None:
     simulate(scenario)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("session_expires", [False, True])
 def test_a_chunk_with_an_unknown_outcome_is_not_sent_again_in_parts(session_expires: bool) -> None:
     async def scenario(world: World) -> None:
@@ -377,7 +372,6 @@ def test_a_delayed_chunk_has_no_effect_after_its_keys_were_sent_separately() -> 
     simulate(scenario)
 
 
-@pytest.mark.slow
 def test_a_refused_chunk_is_not_split_if_an_earlier_attempt_overtakes_the_refusal() -> None:
     async def scenario(world: World) -> None:
         async def delay(first: Send) -> bytes:
@@ -406,7 +400,7 @@ def test_a_refused_chunk_is_not_split_if_an_earlier_attempt_overtakes_the_refusa
     simulate(scenario)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("newest", [1, 2, 3])
 def test_bulk_writes_do_not_wait_for_an_upgrade(newest: int) -> None:
     async def scenario(world: World) -> None:
@@ -417,7 +411,7 @@ def test_bulk_writes_do_not_wait_for_an_upgrade(newest: int) -> None:
     simulate(scenario, older=newest)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_ttls_and_sessions_apply_to_every_key(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -443,7 +437,7 @@ def test_ttls_and_sessions_apply_to_every_key(
     simulate(scenario)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_client_with_an_old_configuration_writes_every_key_once() -> None:
     async def scenario(world: World) -> None:
         await world.writer.get(b"fetches the configuration")
@@ -461,7 +455,6 @@ def test_a_client_with_an_old_configuration_writes_every_key_once() -> None:
     simulate(scenario, groups=2)
 
 
-@pytest.mark.slow
 def test_a_transfer_throttles_its_shard_in_any_part_of_a_chunk(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -478,7 +471,6 @@ def test_a_transfer_throttles_its_shard_in_any_part_of_a_chunk(
     assert sorted(charged) == sorted((shard_of(key), 30) for key in VALUES)
 
 
-@pytest.mark.slow
 def test_cancellation_releases_every_operation() -> None:
     async def scenario(world: World) -> None:
         await world.writer.put_many(VALUES)
@@ -489,8 +481,8 @@ def test_cancellation_releases_every_operation() -> None:
     simulate(scenario)
 
 
-@pytest.mark.parametrize("seed", release_except(range(1, 9), 1))
-@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(1, 9))
+@pytest.mark.long
 def test_histories_with_bulk_writers_are_strictly_serializable(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -64,7 +64,7 @@ def test_key_is_cached_until_it_changes() -> None:
     run_scenario(scenario)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_cache_serves_during_outage_until_max_age() -> None:
     async def scenario(cluster: SimCluster, kv: AsyncStore, _: AsyncStore) -> None:
         await kv.put("a", "1")
@@ -133,7 +133,6 @@ def with_isolated_watch(
     run_scenario(whole)
 
 
-@pytest.mark.patches
 def test_key_created_and_deleted_without_event_is_not_cached() -> None:
     async def scenario(cache: Cache, other: AsyncStore, answers: asyncio.Event) -> None:
         answers.set()
@@ -144,7 +143,6 @@ def test_key_created_and_deleted_without_event_is_not_cached() -> None:
     with_isolated_watch(scenario)
 
 
-@pytest.mark.patches
 @pytest.mark.parametrize("waits", [True, False])
 def test_in_flight_read_does_not_hide_own_later_write(waits: bool) -> None:
     async def scenario(cache: Cache, _: AsyncStore, answers: asyncio.Event) -> None:
@@ -160,7 +158,7 @@ def test_in_flight_read_does_not_hide_own_later_write(waits: bool) -> None:
     with_isolated_watch(scenario)
 
 
-@pytest.mark.release
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(4))
 def test_cache_is_monotonic_reads_own_writes_and_converges(seed: int) -> None:
     """Messages are reordered, so reads, writes and change events interleave in every order.

@@ -15,6 +15,8 @@ from shardkv.group.server.transfer_source import TransferSource
 from shardkv.group.statemachine.phases import Phase
 from tests.support.paced_moves import NEW, OLD, ONE, TWO, World, run_scenario
 
+pytestmark = pytest.mark.long
+
 SECONDS_MAX = 5.0
 """This allows for finding out that a group is down."""
 NUMBERS = count()
@@ -103,7 +105,6 @@ CALLS = (
 )  # fmt: skip
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arrived", "obstacle"), [(None, "down"), (None, "slow"), (0, "slow"), (1, "slow")]
 )

@@ -21,7 +21,6 @@ from simulator.history import History
 from simulator.observer import InvariantBroken
 from simulator.outcome import Outcome
 from simulator.scenario import RunFailed, ScenarioConfig, replay_command
-from tests.support.seeds import release_except
 
 
 def right(seed: int, config: ScenarioConfig) -> cli.Result:
@@ -48,7 +47,7 @@ class Threads:
     Pool = ThreadPool
 
 
-@pytest.mark.release
+@pytest.mark.long
 def test_failure_is_reported_when_budget_ends_during_earlier_seed(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -74,8 +73,8 @@ def test_failure_is_reported_when_budget_ends_during_earlier_seed(
     assert "3 seeds in 11.0 s" in output
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("jobs", release_except([1, 2], 2))
+@pytest.mark.long
+@pytest.mark.parametrize("jobs", [1, 2])
 def test_failed_corpus_seed_is_replayed_with_its_own_flags(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], tmp_path: Path, jobs: int
 ) -> None:
@@ -97,7 +96,7 @@ def test_failed_corpus_seed_is_replayed_with_its_own_flags(
     assert {config.topology for config in tried[10:]} == {"T1"}, "the wrong run was shrunk"
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_failure_with_string_seed_is_shrunk(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -119,7 +118,7 @@ def test_failure_with_string_seed_is_shrunk(
     assert f"attempts: python -m labs simulate {shrunk}\n" in output
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_replay_of_nondeterministic_seed_runs_it_twice(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -143,8 +142,6 @@ def test_replay_of_nondeterministic_seed_runs_it_twice(
     assert "FAILED H2" in failure_output(f"{again.group(1)} --shrink-seconds 0")
 
 
-@pytest.mark.smoke("flags4")
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "flags",
     [

@@ -20,7 +20,7 @@ from shardkv.store.async_store import AsyncStore
 from simulator.cluster import SimCluster
 from simulator.node import SimNode
 from tests.support.limited_users import AuthorizedCluster, shard_of, with_users
-from tests.support.seeds import release_except, some
+from tests.support.seeds import some
 from tests.support.users import READER
 
 NOTICE_SECONDS = 0.1
@@ -94,18 +94,15 @@ async def election(cluster: SimCluster, old: SimNode, gid: int = 1) -> None:
         await asyncio.sleep(0.002)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("first", "how", "seed"),
-    some(
-        [
-            (first, how, seed)
-            for seed in range(4)
-            for how in ("pause", "unplug", "cut from peers")
-            for first in CALLS
-        ],
-        quick=len(CALLS),
-    ),
+    [
+        (first, how, seed)
+        for seed in range(4)
+        for how in ("pause", "unplug", "cut from peers")
+        for first in CALLS
+    ],
 )
 def test_a_client_pays_for_a_failover_once(first: str, how: str, seed: int) -> None:
     async def main() -> None:
@@ -133,7 +130,6 @@ def test_a_client_pays_for_a_failover_once(first: str, how: str, seed: int) -> N
     run(main())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", some(range(8)))
 def test_a_client_that_only_lists_waits_for_a_hung_node_once(seed: int) -> None:
     async def main() -> None:
@@ -149,7 +145,7 @@ def test_a_client_that_only_lists_waits_for_a_hung_node_once(seed: int) -> None:
     run(main())
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("delay", [0.1, 0.3])
 def test_a_distant_leader_gets_each_write_once_and_few_probes(delay: float) -> None:
     async def main() -> None:
@@ -173,7 +169,6 @@ def test_a_distant_leader_gets_each_write_once_and_few_probes(delay: float) -> N
     run(main())
 
 
-@pytest.mark.slow
 def test_probes_write_nothing_and_slow_down_during_a_long_outage() -> None:
     async def main() -> None:
         cluster, kv = await start("outage")
@@ -193,7 +188,6 @@ def test_probes_write_nothing_and_slow_down_during_a_long_outage() -> None:
     run(main())
 
 
-@pytest.mark.slow
 def test_a_probe_that_finds_the_leader_adds_no_log_entry() -> None:
     async def main() -> None:
         cluster, kv = await start("entries")
@@ -210,8 +204,6 @@ def test_a_probe_that_finds_the_leader_adds_no_log_entry() -> None:
     run(main())
 
 
-@pytest.mark.smoke("2")
-@pytest.mark.slow
 @pytest.mark.parametrize("version", [1, 2])
 def test_a_read_only_user_finds_the_new_leader_without_being_denied(
     version: int, monkeypatch: pytest.MonkeyPatch
@@ -233,9 +225,9 @@ def test_a_read_only_user_finds_the_new_leader_without_being_denied(
     assert denials == []
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("known", ["the old leader", "the new leader"])
-@pytest.mark.parametrize("seed", some(range(4)))
+@pytest.mark.parametrize("seed", range(4))
 def test_an_idle_watch_follows_a_failover_after_the_members_changed(seed: int, known: str) -> None:
     """Of the group's three members, the watcher's view has only one."""
 
@@ -266,7 +258,6 @@ def test_an_idle_watch_follows_a_failover_after_the_members_changed(seed: int, k
     run(main())
 
 
-@pytest.mark.slow
 def test_an_interrupted_write_has_an_unknown_outcome_until_it_is_answered() -> None:
     """The old leader commits the write, and its reply is lost. The retry is never sent."""
 
@@ -289,7 +280,6 @@ def test_an_interrupted_write_has_an_unknown_outcome_until_it_is_answered() -> N
     run(main())
 
 
-@pytest.mark.slow
 def test_closing_a_client_ends_its_probes() -> None:
     async def main() -> None:
         cluster, kv = await start("closing")
@@ -307,8 +297,8 @@ def test_closing_a_client_ends_its_probes() -> None:
     run(main())
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", release_except(range(8), 4))
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(8))
 def test_a_large_read_on_a_slow_link_succeeds_while_a_watch_confirms_the_leader(seed: int) -> None:
     async def main() -> None:
         cluster, kv = await start(f"slow/{seed}")

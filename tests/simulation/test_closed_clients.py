@@ -11,8 +11,9 @@ from shardkv.common.types import Put
 from shardkv.errors import OutcomeUnknown, ShardKVError, Unavailable
 from simulator.cluster import SimCluster
 
+pytestmark = pytest.mark.long
 
-@pytest.mark.slow
+
 @pytest.mark.parametrize(("step", "known"), [("prepare", Unavailable), ("commit", OutcomeUnknown)])
 def test_closing_client_fails_in_flight_transaction_with_store_error(
     step: str, known: type[ShardKVError]

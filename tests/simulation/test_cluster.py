@@ -59,8 +59,8 @@ def test_every_fault_kind_is_drawn_by_some_seed() -> None:
     assert drawn - set(RARE_FAULTS) == {*FAULTS, "overload", "jump"}
 
 
-@pytest.mark.release
-@pytest.mark.parametrize("topology", some(["T1", "T0", "T2", "T4"]))
+@pytest.mark.long
+@pytest.mark.parametrize("topology", ["T1", "T0", "T2", "T4"])
 def test_same_seed_reproduces_the_run(topology: str) -> None:
     """H2: running a seed twice in one process gives identical results."""
     config = ScenarioConfig(seconds=2.0, topology=topology)
@@ -120,14 +120,13 @@ def cut_off_the_leader(seed: int) -> int:
 CUT_OFF_SEEDS = range(2, 5)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", some(CUT_OFF_SEEDS))
+@pytest.mark.long
+@pytest.mark.parametrize("seed", CUT_OFF_SEEDS)
 def test_a_leader_cut_off_from_its_group_answers_no_stale_read(seed: int) -> None:
     assert cut_off_the_leader(seed) > 1000
 
 
-@pytest.mark.release
-@pytest.mark.gate
+@pytest.mark.long
 def test_seed_reproduces_the_same_run_in_any_process(tmp_path: Path) -> None:
     """H2: the trace and history are byte-identical, regardless of string hash randomization."""
     said = []
@@ -149,7 +148,7 @@ def test_seed_reproduces_the_same_run_in_any_process(tmp_path: Path) -> None:
     assert str(ROOT).encode() not in said[0][0]
 
 
-@pytest.mark.release
+@pytest.mark.long
 def test_campaign_results_are_independent_of_process_count() -> None:
     """H2: neither the number of processes nor string hash randomization affects the results."""
     said = []
@@ -176,7 +175,7 @@ def plays(seeds: range, config: ScenarioConfig | None = None) -> Iterator[Outcom
         yield play(f"bug/{seed}", config)[0]
 
 
-@pytest.mark.release
+@pytest.mark.long
 def test_retry_with_new_sequence_number_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     def forgetful(pending: Pending) -> object:
         session = pending.session
@@ -191,8 +190,7 @@ def test_retry_with_new_sequence_number_is_caught(monkeypatch: pytest.MonkeyPatc
         list(plays(range(10), ScenarioConfig(faults=("loss", "crash", "clients"))))
 
 
-@pytest.mark.release
-@pytest.mark.gate
+@pytest.mark.long
 def test_reads_without_a_barrier_are_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     async def at_once(rsm: GroupStateMachine) -> None:
         return
@@ -204,7 +202,7 @@ def test_reads_without_a_barrier_are_caught(monkeypatch: pytest.MonkeyPatch) -> 
             cut_off_the_leader(seed)
 
 
-@pytest.mark.release
+@pytest.mark.long
 def test_source_dropping_shard_too_early_is_caught(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -219,7 +217,7 @@ def test_source_dropping_shard_too_early_is_caught(
         list(plays(range(5), ScenarioConfig(seconds=6.0, faults=("changes", "loss"))))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_unknown_outcome_reported_as_failure_is_caught(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -230,7 +228,7 @@ def test_unknown_outcome_reported_as_failure_is_caught(
         list(plays(range(10), ScenarioConfig(faults=("loss", "isolate", "deadlines"))))
 
 
-@pytest.mark.release
+@pytest.mark.long
 def test_a_frozen_shard_that_still_takes_writes_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     def served(machine: StoreMachine, write: Mutation, rows: Rows) -> Answer:
         held = machine.shards[write.shard]
@@ -254,7 +252,7 @@ def test_a_frozen_shard_that_still_takes_writes_is_caught(monkeypatch: pytest.Mo
         list(plays(range(24), config))
 
 
-@pytest.mark.release
+@pytest.mark.long
 def test_shard_migrated_without_its_sessions_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     def forgetful(machine: StoreMachine, held: HeldShard, step, rows: Rows) -> Answer:
         answer = original(machine, held, step, rows)
@@ -273,7 +271,7 @@ def test_shard_migrated_without_its_sessions_is_caught(monkeypatch: pytest.Monke
         list(plays(range(8), ScenarioConfig(seconds=6.0, faults=("changes",))))
 
 
-@pytest.mark.release
+@pytest.mark.long
 def test_untracked_delete_during_transfer_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     """H01: the deleted row survives at the destination, which had already copied it."""
     monkeypatch.setattr(ChangeTrackingRows, "delete", lambda self, key: self._rows.delete(key))
@@ -320,7 +318,7 @@ def healthy(seconds_of_load: float = 2.0) -> tuple[History, float]:
     return history, run(main(), seed="healthy")
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_group_that_joins_serves_its_shards_within_a_second() -> None:
     history, settled = healthy()
 
@@ -330,7 +328,7 @@ def test_a_group_that_joins_serves_its_shards_within_a_second() -> None:
     assert all(operation.happened for operation in history.operations)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_unmoved_shards_stay_available_during_migration() -> None:
     """S11: the first two groups keep most of their shards, and operations on those never stall."""
     history, _ = healthy()
@@ -339,7 +337,7 @@ def test_unmoved_shards_stay_available_during_migration() -> None:
     assert in_a_hop_or_two > 0.95 * len(history.operations)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_idle_cluster_makes_only_periodic_calls() -> None:
     """L6: an idle cluster does not retry any request forever."""
 

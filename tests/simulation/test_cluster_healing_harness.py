@@ -2,8 +2,6 @@
 
 import asyncio
 
-import pytest
-
 from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from raft.disk.log_store import ReplicaRecord
@@ -12,7 +10,6 @@ from simulator.cluster import SimCluster
 from simulator.scenario import has_majority
 
 
-@pytest.mark.slow
 def test_has_majority_uses_membership_of_crashed_replicas() -> None:
     """A group needs a majority of its voters even while none of its replicas is running."""
 
@@ -30,7 +27,6 @@ def test_has_majority_uses_membership_of_crashed_replicas() -> None:
     run(main())
 
 
-@pytest.mark.slow
 def test_replica_creation_fails_when_its_node_crashes() -> None:
     """The disk of a crashed node never completes a sync, so the caller must not wait for it."""
 
@@ -48,7 +44,6 @@ def test_replica_creation_fails_when_its_node_crashes() -> None:
     assert not run(main())
 
 
-@pytest.mark.slow
 def test_rows_of_dropped_replica_stay_until_drop_is_durable() -> None:
     """Otherwise a crash could keep the deletes but lose the drop, and the node would refuse to
     start with a log whose state is missing."""

@@ -7,6 +7,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.long
+
 ROOT = Path(__file__).parents[2]
 FLAGS = [
     "--seed",
@@ -22,7 +24,6 @@ FLAGS = [
 ]
 
 
-@pytest.mark.slow
 def test_both_commands_write_the_same_history_to_standard_output() -> None:
     simulator, labs = (
         subprocess.run(

@@ -49,10 +49,9 @@ from shardkv.protocol.backup import (
 from tests.support.backup_runs import Scene, quiet_cluster, turmoil
 from tests.support.following import History
 from tests.support.one_node import in_virtual_time
-from tests.support.seeds import some
 
 SHORT_LOGS = CompactionConfig(log_entries_max=40, keep_entries=5)
-CLUSTER_SIZES = (1, pytest.param(4, marks=pytest.mark.slow))
+CLUSTER_SIZES = (1, pytest.param(4, marks=pytest.mark.long))
 
 
 def follow_in_turmoil(seed: int, directory: Path, starts: int) -> int:
@@ -77,8 +76,8 @@ def follow_in_turmoil(seed: int, directory: Path, starts: int) -> int:
     return run(main(), seed=f"follow/{seed}")
 
 
-@pytest.mark.release
-@pytest.mark.parametrize("seed", some(range(8)))
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(8))
 def test_every_point_is_the_state_at_one_instant(seed: int, tmp_path: Path) -> None:
     assert follow_in_turmoil(seed, tmp_path, starts=3) > 0
 
@@ -120,7 +119,7 @@ def longest_log(scene: Scene) -> int:
     return max(log.last.index - log.start.last.index for log in logs)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @with_history
 async def test_the_list_shows_the_last_point_before_a_prefix_delete(scene, history, patch):
     await scene.kv.put_many({b"user/{one shard}%d" % number: b"old" for number in range(30)})
@@ -162,10 +161,7 @@ async def test_a_restarted_backup_continues_without_a_new_snapshot(scene, histor
     assert (await history.extract(point))[b"key 7"] == b"while it was down"
 
 
-@pytest.mark.smoke("1-disk", "1-time")
 @pytest.mark.parametrize("limit", ["bytes", "time", "disk"])
-@pytest.mark.slow
-@pytest.mark.smoke("1-bytes", "1-time", "1-disk")
 @pytest.mark.parametrize("nodes", CLUSTER_SIZES)
 def test_nodes_stop_retaining_the_log_for_a_dead_backup(
     limit, nodes, tmp_path, monkeypatch
@@ -197,7 +193,7 @@ def test_nodes_stop_retaining_the_log_for_a_dead_backup(
     run(main(), seed="dead")
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @with_history
 async def test_a_failing_target_holds_no_writer_and_loses_no_entry(scene, history, patch):
     async with history.following(scene.access()):
@@ -216,7 +212,7 @@ async def test_a_failing_target_holds_no_writer_and_loses_no_entry(scene, histor
     assert "No space left" in history.lines[-2] and "points resumed" in history.lines[-1]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @with_history
 async def test_failing_snapshots_are_retried_less_and_less_often(scene, history, patch):
     create = history.target.create
@@ -234,7 +230,7 @@ async def test_failing_snapshots_are_retried_less_and_less_often(scene, history,
         await history.next_point()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @with_history
 async def test_the_log_is_copied_while_a_slow_snapshot_is(scene, history, patch):
     patch.setattr(log_retention, "BYTES_MAX", 3000)
@@ -259,7 +255,7 @@ async def test_the_log_is_copied_while_a_slow_snapshot_is(scene, history, patch)
     assert b"key 199" in await history.extract(point)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @with_history
 async def test_points_continue_while_groups_join_and_leave(scene, history, patch):
     async with history.following(scene.access()):
@@ -278,6 +274,7 @@ async def test_points_continue_while_groups_join_and_leave(scene, history, patch
     assert [snapshots_of(history, gid) for gid in range(4)] == [1, 1, 1, 1]
 
 
+@pytest.mark.long
 @with_replicated_history
 async def test_logs_are_copied_but_no_point_is_made_without_a_quorum(scene, history, patch):
     async with history.following(scene.access()):
@@ -295,6 +292,7 @@ async def test_logs_are_copied_but_no_point_is_made_without_a_quorum(scene, hist
         await history.next_point()
 
 
+@pytest.mark.long
 @with_replicated_history
 async def test_two_backups_of_one_cluster_both_get_points(scene, history, patch):
     async with (
@@ -308,7 +306,7 @@ async def test_two_backups_of_one_cluster_both_get_points(scene, history, patch)
     assert b"key 159" in await history.extract(catalog.select(history.target, history.series))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @with_history
 async def test_a_series_continues_until_its_successor_has_a_point(scene, history, patch):
     patch.setattr(follower, "SERIES_SECONDS", 3.0)
@@ -350,7 +348,7 @@ async def test_a_point_may_need_several_pages_and_segments(scene, history, patch
     assert snapshots_of(history, 1) == snapshots_of(history, 2) == 1
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("is_first_attempt_stored", [False, True])
 @in_virtual_time
 async def test_a_group_starts_over_after_a_failed_snapshot(is_first_attempt_stored, tmp_path):
@@ -438,7 +436,7 @@ async def test_a_node_does_not_continue_a_different_log(scene, history, patch):
             await scene.transport.call(leader.address, LOG, admin.encode(bad), timeout=1)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @with_history
 async def test_a_snapshot_that_a_restart_interrupts_is_taken_again(scene, history, patch):
     call = scene.transport.call
@@ -457,7 +455,7 @@ async def test_a_snapshot_that_a_restart_interrupts_is_taken_again(scene, histor
         assert b"first 1" in await history.extract(await history.next_point())
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @with_history
 async def test_nodes_retain_what_is_not_stored_until_the_backup_is_done(scene, history, patch):
     call, retained = scene.transport.call, []
@@ -485,7 +483,7 @@ async def test_nodes_retain_what_is_not_stored_until_the_backup_is_done(scene, h
     assert retained[-1] == {}
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @with_history
 async def test_no_two_points_have_the_same_time(scene, history, patch):
     for _ in range(2):
@@ -495,7 +493,7 @@ async def test_no_two_points_have_the_same_time(scene, history, patch):
     assert all(earlier.time < later.time for earlier, later in pairwise(history.points))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @with_history
 async def test_a_restart_continues_the_newest_own_series_that_has_points(scene, history, patch):
     async def started(resume: bool = False, has_point: bool = True, **changes) -> str:
@@ -513,7 +511,7 @@ async def test_a_restart_continues_the_newest_own_series_that_has_points(scene, 
     assert await started(resume=True) == newest
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @with_history
 async def test_the_age_of_a_series_counts_across_restarts(scene, history, patch):
     for history.clock_error, count in ((0, 1), (86_380, 1), (86_400, 2)):
@@ -522,7 +520,7 @@ async def test_the_age_of_a_series_counts_across_restarts(scene, history, patch)
         assert len(history.series) == count
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @with_history
 async def test_a_series_ends_when_its_log_outgrows_its_snapshots(scene, history, patch):
     patch.setattr(follower, "SERIES_LOG_BYTES", 1000)
@@ -533,7 +531,7 @@ async def test_a_series_ends_when_its_log_outgrows_its_snapshots(scene, history,
         assert len(history.series) == count
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @with_history
 async def test_a_damaged_series_is_not_continued(scene, history, patch):
     async with history.following(scene.access()):
@@ -549,7 +547,7 @@ async def test_a_damaged_series_is_not_continued(scene, history, patch):
     shutil.rmtree(history.directory / old.name)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @with_history
 async def test_a_series_whose_first_segment_disappears_is_replaced(scene, history, patch):
     patch.setattr(follower, "RECORD_SECONDS", 1.0)
@@ -565,10 +563,8 @@ async def test_a_series_whose_first_segment_disappears_is_replaced(scene, histor
     shutil.rmtree(history.directory / old)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    "obstacle", [pytest.param("large entries", marks=pytest.mark.slow), "lagging follower"]
-)
+@pytest.mark.long
+@pytest.mark.parametrize("obstacle", ["large entries", "lagging follower"])
 def test_a_poll_catches_up_without_a_point(obstacle: str, tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setattr(series_writer, "SEGMENT_BYTES", 500_000)
 
@@ -626,7 +622,7 @@ async def test_a_single_backup_gives_up_if_the_log_outruns_its_snapshots(scene, 
     assert snapshots_of(history, 1) == 0
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @with_history
 async def test_a_continuous_backup_leaves_budget_for_a_full_one(scene, history, patch):
     patch.setattr(holds, "BURST_SECONDS", 0.6)
@@ -644,7 +640,7 @@ async def test_a_continuous_backup_leaves_budget_for_a_full_one(scene, history, 
         assert (await scene.access().call(to, HOLD, Positions, request)).budget_ms >= HOLD_MS_MAX
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @with_history
 async def test_a_backup_whose_directory_is_deleted_stops(scene, history, patch):
     """A supervisor then restarts it, with a new series."""
@@ -659,7 +655,7 @@ async def test_a_backup_whose_directory_is_deleted_stops(scene, history, patch):
     await running.aclose()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @with_history
 async def test_a_durable_point_is_recorded_for_monitoring(scene, history, patch):
     for node in scene.cluster.nodes.values():
@@ -672,7 +668,7 @@ async def test_a_durable_point_is_recorded_for_monitoring(scene, history, patch)
     assert last_backup_time(directory) == 0, "a point must not hide a failing daily backup"
 
 
-@pytest.mark.release
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("groups", "delay", "age_max"), [(2, 0.03, 15), (2, 0.1, 45), (100, 0.0, 15)]
 )

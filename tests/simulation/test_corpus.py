@@ -7,7 +7,6 @@ import pytest
 from simulator.cli import _parse_faults, run_seed
 from simulator.corpus import SEEDS_MAX, BadCorpus, CorpusEntry, read_corpus
 from simulator.scenario import ScenarioConfig
-from tests.support.seeds import some
 
 CORPUS = Path(__file__).with_name("corpus.txt")
 KEPT = read_corpus(CORPUS, _parse_faults)
@@ -42,12 +41,12 @@ its probes, replace it with one that hits them under the same flags.
 """
 
 
-@pytest.mark.release
+@pytest.mark.long
 @pytest.mark.parametrize(
-    "kept", some(reversed(KEPT)), ids=lambda kept: f"{kept.seed}-{kept.found[:24]}"
+    "kept", [*reversed(KEPT)], ids=lambda kept: f"{kept.seed}-{kept.found[:24]}"
 )
 def test_corpus_seeds_still_pass(kept: CorpusEntry) -> None:
-    """Replay the newest seeds first. `make ci-sim` runs all of them."""
+    """Replay the newest seeds first. The gate runs all of them."""
     result = run_seed(kept.seed, kept.config)
 
     assert not result.failure, f"this seed once found: {kept.found}\nnow: {result.failure}"

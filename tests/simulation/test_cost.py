@@ -11,8 +11,7 @@ from tests.costs import ledger
 ROOT = Path(__file__).parents[2]
 
 
-@pytest.mark.release
-@pytest.mark.gate
+@pytest.mark.long
 @pytest.mark.timeout(300)
 def test_no_operation_needs_more_messages_or_syncs(tmp_path: Path) -> None:
     """A new process is unaffected by the caches, patches and tracers of this one."""

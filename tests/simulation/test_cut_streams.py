@@ -63,8 +63,7 @@ def cases():
                 continue  # Messages expire after 30 s, which `docs/watches.md` lists as a limit.
             if cut is permission_loss and name in (*WITH_SIBLINGS, "http GET /events"):
                 continue
-            tier = pytest.mark.slow if cut is shutdown else pytest.mark.release
-            marks = () if (name, cut) in QUICK else tier
+            marks = () if (name, cut) in QUICK else pytest.mark.long
             yield pytest.param(name, cut, id=f"{name}-{cut.__name__}", marks=marks)
 
 

@@ -12,10 +12,7 @@ from shardkv.group.server.directory_pages import read_directory_page
 from shardkv.group.server.listing import count_keys, scan_page
 from shardkv.protocol.list_pages import LIST, Extra, ListRequest, PageOptions, ShardPage, entries_of
 from shardkv.protocol.ranges import Bounds
-from tests.support.seeds import some
 from tests.support.weaker_reads import run_scenario
-
-pytestmark = pytest.mark.slow
 
 
 def word(rng, least=0):
@@ -53,7 +50,8 @@ def compare_with_a_scan(server, request):
     return "partial" if page.more else "complete"
 
 
-@pytest.mark.parametrize("seed", some(range(4)))
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(4))
 def test_the_directory_agrees_with_a_scan_during_transactions_expiry_and_moves(seed):
     async def scenario(world):
         rng, outcomes = Random(seed), Counter()
@@ -99,6 +97,7 @@ async def keys_of(world, **options):
     return [row.key async for row in world.clerk.list("w", **options)]
 
 
+@pytest.mark.long
 def test_a_listing_finds_the_leaders_and_asks_each_once_in_parallel(monkeypatch):
     async def scenario(world):
         sent = record_listings(world, monkeypatch)
@@ -112,7 +111,6 @@ def test_a_listing_finds_the_leaders_and_asks_each_once_in_parallel(monkeypatch)
     run_scenario(scenario, groups=3)
 
 
-@pytest.mark.smoke
 def test_a_leader_without_a_quorum_does_not_list_from_its_directory():
     async def scenario(world):
         server = world.node(1, leads=True).assembly.service.groups[1]
@@ -126,7 +124,6 @@ def test_a_leader_without_a_quorum_does_not_list_from_its_directory():
     run_scenario(scenario)
 
 
-@pytest.mark.smoke
 def test_the_directory_does_not_answer_for_a_shard_of_another_group():
     async def scenario(world):
         server = world.node(1, leads=True).assembly.service.groups[1]
@@ -139,7 +136,6 @@ def test_the_directory_does_not_answer_for_a_shard_of_another_group():
     run_scenario(scenario, groups=2)
 
 
-@pytest.mark.smoke
 def test_the_directory_does_not_answer_with_keys_of_shards_that_were_not_requested():
     async def scenario(world):
         server = world.node(1, leads=True).assembly.service.groups[1]
@@ -152,6 +148,7 @@ def test_the_directory_does_not_answer_with_keys_of_shards_that_were_not_request
     run_scenario(scenario)
 
 
+@pytest.mark.long
 def test_a_listing_and_a_count_scan_no_shard(monkeypatch):
     monkeypatch.setattr("simulator.directory_checker.REBUILD_PROBABILITY", 0)
 

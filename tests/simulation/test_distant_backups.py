@@ -90,8 +90,7 @@ async def back_up(scene: Scene, seconds: float = 30) -> dict[bytes, bytes]:
     return {key: row.value for key, row in keys.items()}
 
 
-@pytest.mark.smoke("0.5-0-single")
-@pytest.mark.slow
+@pytest.mark.long_except("0.5-0-single")
 @pytest.mark.parametrize("kind", ["single", "history"])
 @pytest.mark.parametrize(("command", "nodes"), [(0.5, 0), (2.0, 0), (0, 0.2), (0.5, 0.5)])
 @in_virtual_time
@@ -117,7 +116,7 @@ def is_paused(scene: Scene) -> bool:
     return any(one.rsm._is_paused for gid in (1, 2) for one in scene.cluster.servers(gid))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("step", range(8))
 @pytest.mark.parametrize("victim", ["command", "node"])
 @in_virtual_time
@@ -143,7 +142,7 @@ async def test_a_death_at_any_step_leaves_no_group_paused(victim: str, step: int
             check(await back_up(scene))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @in_virtual_time
 async def test_a_follower_that_cannot_pin_does_not_prevent_a_backup():
     async with quiet_cluster("cut off") as scene, ordered_writes(scene) as check:
@@ -157,7 +156,7 @@ async def test_a_follower_that_cannot_pin_does_not_prevent_a_backup():
         check(await back_up(scene))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @in_virtual_time
 async def test_a_backup_fails_if_no_point_can_be_made():
     async with quiet_cluster("no point", nodes=1) as scene:

@@ -21,8 +21,6 @@ HOUR = 3600.0
 YEAR = 365 * 86_400.0
 
 
-@pytest.mark.slow
-@pytest.mark.smoke("1")
 @pytest.mark.parametrize("seed", some(range(1, 25)))
 def test_an_outside_observer_sees_no_old_version_and_no_overdue_key(seed):
     outcome, _ = play(seed, DOWNTIME)
@@ -34,8 +32,7 @@ async def own_clock(clocks, **_):
     return Bounds(clocks.wall(), clocks.wall())
 
 
-@pytest.mark.slow
-@pytest.mark.patches
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("invariant", "target", "name", "bug"),
     [
@@ -185,7 +182,6 @@ def test_a_cluster_counts_from_one_until_it_restarts():
     in_cluster(scenario)
 
 
-@pytest.mark.slow
 def test_a_leader_raises_its_versions_when_it_resumes_from_a_memory_snapshot():
     async def scenario(cluster, clerk):
         await clerk.put("a", "")
@@ -197,7 +193,7 @@ def test_a_leader_raises_its_versions_when_it_resumes_from_a_memory_snapshot():
     in_cluster(scenario)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("replicas", [1, 3])
 @pytest.mark.parametrize("error", [YEAR, -YEAR / 12, -50 * YEAR])
 def test_a_step_of_the_leaders_clock_expires_nothing(replicas, error):
@@ -213,7 +209,6 @@ def test_a_step_of_the_leaders_clock_expires_nothing(replicas, error):
     in_cluster(scenario, replicas=replicas)
 
 
-@pytest.mark.slow
 def test_two_nodes_that_disagree_expire_nothing():
     async def scenario(cluster, clerk):
         await clerk.put("a", "kept", ttl=100)
@@ -227,7 +222,6 @@ def test_two_nodes_that_disagree_expire_nothing():
     in_cluster(scenario)
 
 
-@pytest.mark.slow
 def test_a_group_with_one_replica_counts_downtime_without_the_other_nodes():
     async def scenario(cluster, clerk):
         await clerk.put("a", "gone", ttl=20)
@@ -241,7 +235,6 @@ def test_a_group_with_one_replica_counts_downtime_without_the_other_nodes():
     in_cluster(scenario, replicas=1)
 
 
-@pytest.mark.slow
 def test_a_lone_voter_with_a_fast_clock_waits_for_nodes_that_start_later():
     async def scenario(cluster, clerk):
         await clerk.put("a", "kept", ttl=100)
@@ -256,7 +249,6 @@ def test_a_lone_voter_with_a_fast_clock_waits_for_nodes_that_start_later():
     in_cluster(scenario, replicas=1)
 
 
-@pytest.mark.slow
 def test_a_fast_clock_beside_one_other_does_not_raise_versions_into_the_future():
     async def scenario(cluster, clerk):
         lost, wrong, right = cluster.nodes.values()
@@ -269,7 +261,7 @@ def test_a_fast_clock_beside_one_other_does_not_raise_versions_into_the_future()
     in_cluster(scenario)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_no_wall_clock_takes_a_lock_from_its_holder():
     async def scenario(cluster, clerk):
         await clerk.put("{printer}/lock/ada", "", ttl=60)
@@ -286,7 +278,6 @@ def test_no_wall_clock_takes_a_lock_from_its_holder():
     in_cluster(scenario)
 
 
-@pytest.mark.slow
 def test_a_clock_that_was_not_set_at_the_start_expires_nothing_when_it_is():
     async def scenario(cluster, clerk):
         await clerk.put("a", "kept", ttl=100)

@@ -37,7 +37,6 @@ from shardkv.node import admin_service
 from shardkv.protocol.admin import CREATE_GROUP, CreateGroup, encode
 from simulator.cluster import SimCluster
 from tests.support.replica_moves import all_nodes_known, holds, until, voters
-from tests.support.seeds import some
 
 ACTIVE, CORDONED, DRAINING, DRAINED, VACATED = NodeState
 HEALING = HealPolicy(grace_seconds=8.0, colocated_seconds=2.0, stable_seconds=2.0)
@@ -163,7 +162,7 @@ def run_scenario(
 either_way = pytest.mark.parametrize("policy", [HEALING, NO_HEALING], ids=["healing", "no healing"])
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @either_way
 def test_one_command_replaces_every_original_node(policy: HealPolicy) -> None:
     async def scenario(scene: Scene) -> None:
@@ -178,9 +177,9 @@ def test_one_command_replaces_every_original_node(policy: HealPolicy) -> None:
     run_scenario(scenario, "------", policy)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @either_way
-@pytest.mark.parametrize("seed", some(range(8)))
+@pytest.mark.parametrize("seed", range(8))
 def test_overlapping_drains_leave_both_nodes_empty(seed: int, policy: HealPolicy) -> None:
     """n4 is the first drain's preferred target when the second drain starts."""
 
@@ -198,7 +197,7 @@ def test_overlapping_drains_leave_both_nodes_empty(seed: int, policy: HealPolicy
     run_scenario(scenario, "-----", policy, seed=seed)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_healer_finishes_interrupted_drain_across_failover() -> None:
     async def scenario(scene: Scene) -> None:
         command = asyncio.ensure_future(scene.drain("n2"))
@@ -214,7 +213,7 @@ def test_healer_finishes_interrupted_drain_across_failover() -> None:
     run_scenario(scenario, "----")
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_states_survive_snapshots_and_a_power_cut_of_every_node() -> None:
     async def scenario(scene: Scene) -> None:
         await scene.cordon("n1")
@@ -248,7 +247,7 @@ def test_a_drain_that_cannot_finish_changes_nothing_and_says_why() -> None:
     run_scenario(scenario, "----")
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_drain_whose_target_dies_says_so_and_continues_when_a_node_joins() -> None:
     async def scenario(scene: Scene) -> None:
         await scene.drain("n4")
@@ -265,8 +264,7 @@ def test_a_drain_whose_target_dies_says_so_and_continues_when_a_node_joins() -> 
     run_scenario(scenario, "-----")
 
 
-@pytest.mark.smoke("in the wrong zone-healing")
-@pytest.mark.slow
+@pytest.mark.long_except("in the wrong zone-healing")
 @either_way
 @pytest.mark.parametrize("rival", ["drained", "in the wrong zone"])
 def test_a_drain_waits_for_a_target_that_is_restarting(rival: str, policy: HealPolicy) -> None:
@@ -306,7 +304,7 @@ def test_a_drain_reports_a_timeout_and_is_cancelled_by_uncordon() -> None:
     run_scenario(scenario, "----")
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("driver", ["command", "healing"])
 def test_a_drain_keeps_replicas_in_different_zones(driver: str) -> None:
     async def scenario(scene: Scene) -> None:
@@ -320,7 +318,6 @@ def test_a_drain_keeps_replicas_in_different_zones(driver: str) -> None:
     run_scenario(scenario, "abcac", NO_HEALING if driver == "command" else HEALING)
 
 
-@pytest.mark.slow
 def test_a_node_that_is_down_can_be_drained() -> None:
     async def scenario(scene: Scene) -> None:
         scene.nodes["n1"].crash()
@@ -359,8 +356,6 @@ def test_no_command_places_anything_on_a_cordoned_node() -> None:
     run_scenario(scenario, "----")
 
 
-@pytest.mark.slow
-@pytest.mark.patches
 def test_a_replica_approved_before_a_drain_is_not_created_after_it(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -389,7 +384,6 @@ def test_a_replica_approved_before_a_drain_is_not_created_after_it(
     run_scenario(scenario, "----", NO_HEALING)
 
 
-@pytest.mark.slow
 def test_a_join_that_races_with_a_drain_gives_the_drained_node_no_shards() -> None:
     async def scenario(scene: Scene) -> None:
         joining = asyncio.ensure_future(scene.join(2, "n4", "n1", "n2"))
@@ -404,7 +398,7 @@ def test_a_join_that_races_with_a_drain_gives_the_drained_node_no_shards() -> No
     run_scenario(scenario, "----", NO_HEALING)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_healing_does_not_use_a_drained_node_until_it_is_uncordoned() -> None:
     async def scenario(scene: Scene) -> None:
         await scene.drain("n4")
@@ -420,7 +414,7 @@ def test_healing_does_not_use_a_drained_node_until_it_is_uncordoned() -> None:
     run_scenario(scenario, "----")
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_auto_vacated_node_replaces_dead_node_in_its_zone() -> None:
     async def scenario(scene: Scene) -> None:
         await scene.admin.set_auto_grow(True)
@@ -433,7 +427,7 @@ def test_auto_vacated_node_replaces_dead_node_in_its_zone() -> None:
     run_scenario(scenario, "aabcb")
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_zone_that_returns_during_a_failover_gets_its_replicas_back() -> None:
     async def scenario(scene: Scene) -> None:
         await scene.admin.set_auto_grow(True)
@@ -447,7 +441,7 @@ def test_a_zone_that_returns_during_a_failover_gets_its_replicas_back() -> None:
     run_scenario(scenario, "abcb")
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("tool", ["current", "0.3.0"])
 def test_nodes_that_were_drained_and_forgotten_get_a_group_when_they_return(tool: str) -> None:
     async def scenario(scene: Scene) -> None:
@@ -491,8 +485,7 @@ def test_a_replaced_node_stays_empty_until_a_command_names_it() -> None:
     run_scenario(scenario, "abca")
 
 
-@pytest.mark.slow
-@pytest.mark.patches
+@pytest.mark.long
 def test_a_node_that_an_older_release_drained_is_migrated(monkeypatch: pytest.MonkeyPatch) -> None:
     """n3 was drained without a record, and n5 is a spare that never held a replica."""
 
@@ -529,8 +522,8 @@ def test_a_node_that_an_older_release_drained_is_migrated(monkeypatch: pytest.Mo
     )  # no new groups
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", some(range(12)))
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(12))
 def test_drained_node_stays_empty_under_races_and_crashes(seed: int) -> None:
     """Commands race and die, a tool ignores the states, and nodes lose power."""
 
@@ -575,7 +568,7 @@ def test_drained_node_stays_empty_under_races_and_crashes(seed: int) -> None:
     run_scenario(scenario, "--------", seed=seed)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @either_way
 @pytest.mark.parametrize("fault", ["small disk", "firewall"])
 def test_a_drain_uses_only_a_target_that_passes_the_preconditions(fault, policy) -> None:
@@ -600,7 +593,7 @@ def test_a_drain_uses_only_a_target_that_passes_the_preconditions(fault, policy)
     run_scenario(scenario, "-----", policy)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_drain_waits_for_a_link_that_recovers() -> None:
     async def scenario(scene: Scene) -> None:
         scene.cluster.network.cut("n4", "n2")
@@ -614,7 +607,7 @@ def test_a_drain_waits_for_a_link_that_recovers() -> None:
     run_scenario(scenario, "----", NO_HEALING)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("down", ["", "n1", "n2"])
 def test_a_drain_that_gives_up_a_zone_is_refused(down: str) -> None:
     async def scenario(scene: Scene) -> None:
@@ -630,7 +623,7 @@ def test_a_drain_that_gives_up_a_zone_is_refused(down: str) -> None:
     run_scenario(scenario, "abca", NO_HEALING)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_healer_keeps_the_zone_of_a_draining_node_until_it_is_overridden() -> None:
     async def scenario(scene: Scene) -> None:
         await scene.admin.set_node_states(lambda _: {"n3": DRAINING})
@@ -651,7 +644,7 @@ def test_the_healer_keeps_the_zone_of_a_draining_node_until_it_is_overridden() -
     run_scenario(scenario, "abca")
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(("zones", "is_safe"), [("abcdd", False), ("abcdb", True), ("abcdc", True)])
 def test_the_moves_of_a_drain_are_assessed_together(zones: str, is_safe: bool) -> None:
     async def scenario(scene: Scene) -> None:
@@ -666,7 +659,7 @@ def test_the_moves_of_a_drain_are_assessed_together(zones: str, is_safe: bool) -
     run_scenario(scenario, zones, NO_HEALING)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(("zones", "warnings"), [("abca", 2), ("abcc", 0), ("----", 0)])
 def test_draining_a_dead_node_warns_if_it_may_give_up_a_zone(zones: str, warnings: int) -> None:
     async def scenario(scene: Scene) -> None:

@@ -11,7 +11,6 @@ from labs.__main__ import parser
 from simulator import cli
 from simulator.elle import RecordedTransaction, edn_lines
 from simulator.serializability import Step, find_anomaly
-from tests.support.seeds import some
 
 EVENT = re.compile(
     r"\{:index (\d+), :time (\d+), :type :(\w+), :process (\d+), :f :txn, :value \[(.*)\]\}"
@@ -93,8 +92,8 @@ def verdict(text: Sequence[str]) -> str:
     return find_anomaly(steps, last)
 
 
-@pytest.mark.release
-@pytest.mark.parametrize("seed", some(range(4)))
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(4))
 def test_independent_checker_accepts_history_and_finds_lost_write(
     seed: int, tmp_path: Path
 ) -> None:

@@ -42,7 +42,6 @@ from shardkv.protocol.recovery import ShardState
 from simulator.memory_backups import MemorySink, check_point, instant_of
 from tests.support.backup_runs import Scene, intercept, key_in, quiet_cluster, turmoil
 from tests.support.one_node import in_virtual_time
-from tests.support.seeds import some
 
 G1 = (NamedGroup(1, b""),)
 
@@ -72,8 +71,8 @@ def backups_in_turmoil(seed: int) -> Counter[str]:
     return run(main(), seed=f"exact/{seed}")
 
 
-@pytest.mark.release
-@pytest.mark.parametrize("seed", some(range(8)))
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(8))
 def test_a_backup_under_faults_is_the_state_at_one_instant(seed: int) -> None:
     assert backups_in_turmoil(seed)["exact"] > 0
 
@@ -108,7 +107,7 @@ async def seconds_to_put(scene: Scene) -> float:
     return asyncio.get_running_loop().time() - began
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @in_quiet_cluster
 async def test_a_backup_does_not_wait_for_a_migration_in_any_phase(scene: Scene) -> None:
     await scene.kv.put_many({b"{moving} %d" % number: bytes(100 * KIB) for number in range(4)})
@@ -199,7 +198,6 @@ async def test_a_write_between_hold_and_release_voids_the_point(scene: Scene) ->
         await PointMaker(scene.access()).make(await scene.access().survey())
 
 
-@pytest.mark.slow
 @in_quiet_cluster
 async def test_a_survey_prefers_the_leader_with_the_latest_term(scene: Scene) -> None:
     old, before = scene.cluster.leader(1), await scene.access().survey()
@@ -269,7 +267,6 @@ async def test_a_leader_without_a_quorum_confirms_nothing(scene: Scene) -> None:
         await scene.access().call(leader.address, RELEASE, Commits, ReleaseGroups(G1))
 
 
-@pytest.mark.patches
 @in_quiet_cluster
 async def test_a_leader_that_is_replaced_during_its_barrier_confirms_nothing(scene: Scene) -> None:
     """As a follower it can pass the barrier, although its noted commit index is stale."""
@@ -317,7 +314,7 @@ async def test_holds_take_a_bounded_share_of_the_time(scene: Scene) -> None:
     instant_of(scene.cluster, {gid: entry.index for gid, entry in point.entries.items()})
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @in_quiet_cluster
 async def test_stretched_holds_have_a_budget_too(scene: Scene) -> None:
     delays = []

@@ -2,8 +2,6 @@
 
 import asyncio
 
-import pytest
-
 from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from shardctrler.types import ShardId
@@ -14,7 +12,6 @@ from shardkv.protocol.commands import ExpireSessions
 from simulator.cluster import SimCluster
 
 
-@pytest.mark.slow
 def test_cross_group_transactions_continue_after_session_expiry() -> None:
     async def main() -> None:
         cluster = SimCluster(RngStreams("forgotten"), nodes=3, groups=2, nshards=4)

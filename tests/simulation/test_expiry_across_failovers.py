@@ -21,6 +21,8 @@ from shardkv.recipes import file_reader, file_writer
 from shardkv.recipes.files import Files
 from simulator.cluster import SimCluster
 
+pytestmark = pytest.mark.long
+
 GROUP = GroupId(1)
 KILL_SECONDS = 25.0
 STEP_SECONDS = 20.0
@@ -53,8 +55,6 @@ async def kill_leaders(cluster: SimCluster) -> None:
             await node.start()
 
 
-@pytest.mark.slow
-@pytest.mark.patches
 def test_old_state_expires_and_live_state_survives_failovers(tenths: None) -> None:
     """Replaced files, sessions of dead clients and idempotency keys must all expire.
 

@@ -8,12 +8,11 @@ from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from simulator.cluster import SimCluster
 from simulator.scenario import ScenarioConfig, play
-from tests.support.seeds import some
 
 OUTAGE_SECONDS_MAX = 0.2
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("victim", ["group", "controller"])
 @pytest.mark.parametrize("seed", range(3))
 def test_writes_resume_within_a_fifth_of_a_second(seed: int, victim: str) -> None:
@@ -59,8 +58,8 @@ def test_flapping_connections_change_no_term_in_any_group(rejects: bool) -> None
     run(main())
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", some(range(1, 7)))
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(1, 7))
 def test_every_invariant_holds_under_resets_and_kills(seed: int) -> None:
     outcome, _ = play(seed, ScenarioConfig(seconds=4.0, faults=("reset", "kill")))
 

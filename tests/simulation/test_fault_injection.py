@@ -34,7 +34,6 @@ from simulator.nemesis import (
 from simulator.scenario import ScenarioConfig, draw_faults, play
 from simulator.swaps import swaps
 from simulator.topology import WEIGHTS, draw_topology, topology
-from tests.support.seeds import some
 from tests.support.stores import A, B
 
 
@@ -81,7 +80,7 @@ def test_damage_tracker_spares_a_majority_of_every_group() -> None:
     assert run(main()) == [True, False, False, True]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("what", CORRUPTIONS)
 def test_damaged_node_refuses_to_start_or_recovers(what: str) -> None:
     """Either way, the group keeps serving and accepts the replacement node."""
@@ -120,7 +119,6 @@ def test_damaged_node_refuses_to_start_or_recovers(what: str) -> None:
         assert refused, "the node must refuse to start after losing promised data"
 
 
-@pytest.mark.slow
 def test_undetected_log_rollback_breaks_r18(monkeypatch: pytest.MonkeyPatch) -> None:
     """The simulator does not depend on the product's own check of the promise."""
 
@@ -146,7 +144,7 @@ def test_undetected_log_rollback_breaks_r18(monkeypatch: pytest.MonkeyPatch) -> 
         run(main())
 
 
-@pytest.mark.release
+@pytest.mark.long
 @pytest.mark.parametrize("seed", [1, 5])
 def test_majority_damage_causes_errors_but_no_wrong_results(seed: int) -> None:
     """Seed 5 loses every node."""
@@ -157,7 +155,7 @@ def test_majority_damage_causes_errors_but_no_wrong_results(seed: int) -> None:
     assert any(operation.happened is False for operation in history.operations)
 
 
-@pytest.mark.release
+@pytest.mark.long
 def test_clock_drift_is_at_most_ten_percent() -> None:
     rates: list[dict[str, float]] = []
     original = VirtualLoop.skew
@@ -176,8 +174,8 @@ def test_clock_drift_is_at_most_ten_percent() -> None:
     assert max(found.values()) - min(found.values()) > 0.02
 
 
-@pytest.mark.release
-@pytest.mark.parametrize("name", some(sorted(WEIGHTS, key="T2".__eq__), len(WEIGHTS) - 1))
+@pytest.mark.long
+@pytest.mark.parametrize("name", sorted(WEIGHTS, key="T2".__eq__))
 def test_each_topology_has_expected_size_and_runs(name: str) -> None:
     drawn_so = [topology(name, Random(seed)) for seed in range(20)]
     most = {"T0": 5, "T1": 6, "T2": 8, "T3": 9, "T4": 1}
@@ -193,7 +191,7 @@ def test_seeds_draw_every_topology() -> None:
     assert {draw_topology(Random(seed)) for seed in range(100)} == set(WEIGHTS)
 
 
-@pytest.mark.release
+@pytest.mark.long
 def test_fault_points_are_installed_only_during_the_run() -> None:
     before = LogStore.save
     outcome, _ = play("points", ScenarioConfig(seconds=4.0, topology="T1", faults=("points",)))
@@ -234,7 +232,7 @@ def test_bit_flip_in_log_entry_is_reported_at_startup() -> None:
 SHORT_LOGS = Knobs(compaction=CompactionConfig(log_entries_max=5, keep_entries=0))
 
 
-@pytest.mark.release
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("faults", "probe"),
     [
@@ -256,7 +254,7 @@ def test_targeted_faults_reach_their_probes(faults: tuple[str, ...], probe: str)
     assert any(play(f"aims/{seed}", config)[0].probes[probe] for seed in range(5))
 
 
-@pytest.mark.release
+@pytest.mark.long
 def test_run_opens_with_its_scripted_fault_alone() -> None:
     lines: list[str] = []
     config = ScenarioConfig(seconds=5.0, topology="T1", faults=("second-candidate", "crash"))
@@ -277,7 +275,7 @@ def test_shard_swap_patch_is_removed_after_the_run() -> None:
         assert vars(machine)["move"]([A, A], ShardId(1), B) == (A, B), "B has no shard to return"
 
 
-@pytest.mark.release
+@pytest.mark.long
 def test_synchronized_election_timers_split_votes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
         FaultPoints, "fires", lambda self, name: self.on and name == "timers ring together"

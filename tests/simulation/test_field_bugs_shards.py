@@ -30,9 +30,8 @@ from shardkv.store.async_store import AsyncStore
 from simulator.cluster import SimCluster
 from simulator.observer import Observer
 from tests.scorecard.sharding import retry_with_new_seq
-from tests.support.seeds import some
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 MOVES = 6
 A, B = GroupId(1), GroupId(2)
@@ -111,8 +110,7 @@ async def dgraph_2338(scene: Scene) -> None:
         )
 
 
-@pytest.mark.release
-@pytest.mark.parametrize("seed", some(range(2)))
+@pytest.mark.parametrize("seed", range(2))
 def test_dgraph_2338_no_insert_is_lost_during_shard_move(seed: int) -> None:
     """dgraph#2338 (2018): an acknowledged insert was lost when its tablet moved.
 

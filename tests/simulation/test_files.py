@@ -15,7 +15,8 @@ from shardkv.recipes import file_reader, file_writer
 from shardkv.recipes.files import Files
 from shardkv.store.async_store import AsyncStore
 from simulator.cluster import SimCluster
-from tests.support.seeds import some
+
+pytestmark = pytest.mark.long
 
 DATA = Random(3).randbytes(6_000_000)
 
@@ -37,7 +38,6 @@ async def get(files: Files, key: str) -> bytes:
         return await f.read()
 
 
-@pytest.mark.slow
 def test_file_chunks_are_read_from_replicas_with_leader_fallback() -> None:
     """If a replica has not yet received a chunk, the read falls back to its leader."""
 
@@ -65,7 +65,6 @@ def test_file_chunks_are_read_from_replicas_with_leader_fallback() -> None:
     run(scenario())
 
 
-@pytest.mark.slow
 def test_chunk_read_falls_back_to_leader_when_too_stale() -> None:
     """The reader of a file did not request a stale read, so staleness must not fail it."""
 
@@ -88,8 +87,7 @@ def test_chunk_read_falls_back_to_leader_when_too_stale() -> None:
     run(scenario())
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", some(range(6)))
+@pytest.mark.parametrize("seed", range(6))
 def test_files_stay_intact_across_node_crashes(seed: int) -> None:
     async def scenario() -> None:
         cluster, kv, files = await begun(seed)
@@ -124,8 +122,6 @@ def test_files_stay_intact_across_node_crashes(seed: int) -> None:
     run(scenario())
 
 
-@pytest.mark.release
-@pytest.mark.patches
 def test_file_gc_deletes_unreachable_chunks_but_spares_readers(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

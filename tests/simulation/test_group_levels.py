@@ -65,7 +65,7 @@ async def use_every_feature(clerk: AsyncStore) -> None:
         await clerk.put("brief", "v", ttl=0.5, timeout=10.0)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("lost", FIRST_NODES)
 def test_every_feature_works_if_a_node_dies_as_the_bootstrap_ends(lost: str) -> None:
     async def main() -> None:
@@ -86,7 +86,7 @@ def test_every_feature_works_if_a_node_dies_as_the_bootstrap_ends(lost: str) -> 
     run(main(), seed="bootstrap")
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_new_group_starts_at_the_newest_level_while_another_node_is_down() -> None:
     async def main() -> None:
         cluster = with_spares("new group", 6)
@@ -103,7 +103,7 @@ def test_a_new_group_starts_at_the_newest_level_while_another_node_is_down() -> 
     run(main(), seed="new group")
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_level_follows_the_oldest_node_without_any_request() -> None:
     async def main() -> None:
         cluster = SimCluster(RngStreams("upgrade"), nodes=4, groups=2)
@@ -123,7 +123,6 @@ def test_the_level_follows_the_oldest_node_without_any_request() -> None:
     run(main(), seed="upgrade")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("nodes", [1, 3])
 def test_concurrent_attempts_to_raise_the_level_do_not_starve_each_other(nodes: int) -> None:
     async def main() -> None:
@@ -219,7 +218,6 @@ def test_node_at_reused_address_is_not_taken_for_the_lost_node() -> None:
     run(main(), seed="same address")
 
 
-@pytest.mark.slow
 def test_node_registering_during_level_check_is_also_queried() -> None:
     async def main() -> None:
         cluster = SimCluster(RngStreams("race"), nodes=3, groups=1)
@@ -281,7 +279,7 @@ def test_shard_move_waits_for_target_feature_level() -> None:
     run(main(), seed="levels")
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_each_transaction_kind_waits_for_its_feature_level() -> None:
     """Format 1 holds back all transactions, and format 2 those over several groups."""
 
@@ -312,7 +310,7 @@ def test_each_transaction_kind_waits_for_its_feature_level() -> None:
     run(main(), seed="three versions")
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_level_3_node_blocks_only_writes_that_keep_a_ttl() -> None:
     """A node that reads format 3 holds back writes that keep a TTL, but no other use of TTLs."""
 

@@ -32,12 +32,11 @@ from tests.support.healing_cluster import (
     until,
     voters,
 )
-from tests.support.seeds import some
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 
-@pytest.mark.parametrize("seed", some(range(12)))
+@pytest.mark.parametrize("seed", range(12))
 def test_new_nodes_get_their_share_despite_crashes(seed: int) -> None:
     async def main() -> None:
         cluster, clerk, writer = await begun(seed)
@@ -61,7 +60,7 @@ def test_new_nodes_get_their_share_despite_crashes(seed: int) -> None:
     run(main(), seed=f"growth/{seed}")
 
 
-@pytest.mark.parametrize("seed", some(range(6), quick=0))
+@pytest.mark.parametrize("seed", range(6))
 def test_growth_to_five_nodes_rebalances_despite_faults(seed: int) -> None:
     async def main() -> None:
         cluster, clerk, writer = await begun(f"five/{seed}", nodes=4, groups=5, shards=20)
@@ -106,7 +105,6 @@ def test_node_loss_creates_no_group_and_replacement_gets_its_share() -> None:
     run(main(), seed="growth/successor")
 
 
-@pytest.mark.release
 @pytest.mark.timeout(900)
 def test_a_hundred_nodes_all_get_their_share() -> None:
     async def main() -> None:
@@ -122,7 +120,7 @@ def test_a_hundred_nodes_all_get_their_share() -> None:
 
 
 @pytest.mark.parametrize("kind", ["load", "data"])
-@pytest.mark.parametrize("seed", some(range(3), quick=0))
+@pytest.mark.parametrize("seed", range(3))
 def test_hot_shards_spread_despite_faults_and_then_stay(
     kind: str, seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -177,7 +175,7 @@ def test_shards_move_by_size_without_waiting_for_a_scan(monkeypatch: pytest.Monk
     run(main(), seed="growth/sizes")
 
 
-@pytest.mark.parametrize("seed", some(range(6)))
+@pytest.mark.parametrize("seed", range(6))
 def test_replicas_spread_across_zones_despite_crashes(seed: int) -> None:
     """Both groups start with two replicas in one zone and the third in another two-node zone."""
 

@@ -30,7 +30,8 @@ from tests.support.healing_cluster import (
     until,
     voters,
 )
-from tests.support.seeds import release_except, some
+
+pytestmark = pytest.mark.long
 
 BOUND = 15.0
 """The time allowed after the grace period to detect, plan, copy and commit a replacement."""
@@ -63,9 +64,8 @@ def leads(cluster: SimCluster) -> dict[str, int]:
     return counts
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("victim", release_except(["n1", "n2", "n5"], "n2"))
-@pytest.mark.parametrize("seed", some(range(2)))
+@pytest.mark.parametrize("victim", ["n1", "n2", "n5"])
+@pytest.mark.parametrize("seed", range(2))
 def test_permanently_lost_node_is_replaced(seed: int, victim: str) -> None:
     """n1 is the controller's bootstrap node and first leader, so its successor must replace it."""
 
@@ -94,7 +94,6 @@ def test_permanently_lost_node_is_replaced(seed: int, victim: str) -> None:
     run_scenario(scenario, f"{seed}/{victim}")
 
 
-@pytest.mark.slow
 def test_replacement_replicas_go_to_least_loaded_nodes() -> None:
     async def scenario(cluster: SimCluster, clerk: AsyncStore, admin: ControllerClient) -> None:
         cluster.nodes["n2"].crash()
@@ -113,7 +112,6 @@ def test_replacement_replicas_go_to_least_loaded_nodes() -> None:
     run_scenario(scenario, "fewest")
 
 
-@pytest.mark.release
 def test_cluster_heals_after_successive_node_losses() -> None:
     """Each node is lost as soon as the previous one has been replaced.
 
@@ -134,7 +132,6 @@ def test_cluster_heals_after_successive_node_losses() -> None:
     run_scenario(scenario, "two")
 
 
-@pytest.mark.slow
 def test_groups_without_quorum_wait_for_nodes_to_return() -> None:
     """n4 and n5 are two of the three voters of groups 1 and 3, and a change needs a quorum."""
 
@@ -155,7 +152,6 @@ def test_groups_without_quorum_wait_for_nodes_to_return() -> None:
     run_scenario(scenario, "together")
 
 
-@pytest.mark.slow
 def test_replacement_is_cancelled_if_node_returns_first() -> None:
     """The empty n7 is the replacement, but is paused and cannot catch up before n3 returns."""
 
@@ -182,7 +178,6 @@ def test_replacement_is_cancelled_if_node_returns_first() -> None:
     run_scenario(scenario, "returns", nodes=7, groups=1)
 
 
-@pytest.mark.slow
 def test_dead_replacement_node_is_replaced_by_another() -> None:
     async def scenario(cluster: SimCluster, clerk: AsyncStore, admin: ControllerClient) -> None:
         cluster.nodes["n3"].crash()
@@ -196,7 +191,6 @@ def test_dead_replacement_node_is_replaced_by_another() -> None:
     run_scenario(scenario, "successor dies", nodes=7, groups=1)
 
 
-@pytest.mark.slow
 def test_node_returning_after_replacement_drops_its_replicas() -> None:
     """Its replicas were replaced, so it deletes them and becomes a spare."""
 
@@ -220,7 +214,6 @@ def test_node_returning_after_replacement_drops_its_replicas() -> None:
     run_scenario(scenario, "too late")
 
 
-@pytest.mark.release
 def test_a_flapping_node_is_left_alone() -> None:
     """The node is repeatedly down for most of the grace period, and up only briefly in between."""
 
@@ -240,7 +233,6 @@ def test_a_flapping_node_is_left_alone() -> None:
     run_scenario(scenario, "flaps")
 
 
-@pytest.mark.slow
 def test_node_partitioned_only_from_controller_is_not_dead() -> None:
     """The controller's leader cannot reach n5, but the leader of n5's groups can."""
 
@@ -263,7 +255,6 @@ def test_node_partitioned_only_from_controller_is_not_dead() -> None:
     run_scenario(scenario, "cut off")
 
 
-@pytest.mark.release
 def test_partitioned_controller_leader_replaces_no_healthy_node() -> None:
     """An isolated controller leader must not conclude that all other nodes are dead.
 
@@ -288,7 +279,6 @@ def test_partitioned_controller_leader_replaces_no_healthy_node() -> None:
     run_scenario(scenario, "partition")
 
 
-@pytest.mark.slow
 def test_paused_controller_leader_restarts_failure_detection() -> None:
     """The leader sees twice the grace period pass in an instant, although no node was silent."""
 
@@ -308,7 +298,6 @@ def test_paused_controller_leader_restarts_failure_detection() -> None:
     run_scenario(scenario, "stood still")
 
 
-@pytest.mark.slow
 def test_orphaned_learner_is_removed() -> None:
     """An operator's command crashed after the leader's response, before it created the replica."""
 
@@ -329,7 +318,6 @@ def test_orphaned_learner_is_removed() -> None:
     run_scenario(scenario, "orphan")
 
 
-@pytest.mark.slow
 def test_healer_does_not_cancel_operator_replacement() -> None:
     """The operator replaces the live n4, which the healer must not treat as having returned."""
 
@@ -354,7 +342,6 @@ def test_healer_does_not_cancel_operator_replacement() -> None:
     run_scenario(scenario, "operator")
 
 
-@pytest.mark.release
 def test_leaders_are_colocated_after_full_restart() -> None:
     async def scenario(cluster: SimCluster, clerk: AsyncStore, admin: ControllerClient) -> None:
         for node in list(cluster.nodes.values()):
@@ -374,7 +361,6 @@ def test_leaders_are_colocated_after_full_restart() -> None:
     run_scenario(scenario, "gather", nodes=3, groups=5)
 
 
-@pytest.mark.release
 def test_idle_cluster_moves_no_leaders_or_replicas() -> None:
     """Leadership must not keep rotating among the nodes."""
 
@@ -395,7 +381,6 @@ def test_idle_cluster_moves_no_leaders_or_replicas() -> None:
     run_scenario(scenario, "quiet")
 
 
-@pytest.mark.release
 @pytest.mark.parametrize("seed", range(6))
 def test_healing_converges_without_data_loss_under_random_faults(seed: int) -> None:
     """The cluster converges after random faults, once all but one node are healthy (L3, L5).
@@ -454,7 +439,6 @@ def test_healing_converges_without_data_loss_under_random_faults(seed: int) -> N
 # Disks
 
 
-@pytest.mark.release
 def test_node_with_full_disk_transfers_leadership() -> None:
     async def scenario(cluster: SimCluster, clerk: AsyncStore, admin: ControllerClient) -> None:
         await clerk.put("key", "before")
@@ -476,7 +460,6 @@ def test_node_with_full_disk_transfers_leadership() -> None:
     run_scenario(scenario, "full", nodes=3, groups=2)
 
 
-@pytest.mark.slow
 def test_writes_are_rejected_while_all_disks_are_full() -> None:
     async def scenario(cluster: SimCluster, clerk: AsyncStore, admin: ControllerClient) -> None:
         await clerk.put("key", "before")
@@ -505,7 +488,6 @@ def test_writes_are_rejected_while_all_disks_are_full() -> None:
     run_scenario(scenario, "all full", nodes=3, groups=1)
 
 
-@pytest.mark.slow
 def test_node_with_slow_disk_transfers_leadership() -> None:
     """Every sync takes 1.5 E.
 
@@ -536,7 +518,6 @@ def test_node_with_slow_disk_transfers_leadership() -> None:
     run_scenario(scenario, "slow", nodes=3, groups=2)
 
 
-@pytest.mark.slow
 def test_node_is_replaced_despite_frequent_controller_failovers() -> None:
     """The controller's leader is killed at intervals shorter than the grace period."""
 

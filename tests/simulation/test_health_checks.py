@@ -63,7 +63,7 @@ def run_scenario(scenario: Callable[[World], Awaitable[None]], replicas: int = 3
     run(main(), seed="health")
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(("source", "target"), [(0, 1), (1, 0), (1, 2)])
 def test_wait_notices_a_one_way_cut_at_once(source: int, target: int) -> None:
     async def scenario(world: World) -> None:
@@ -77,7 +77,7 @@ def test_wait_notices_a_one_way_cut_at_once(source: int, target: int) -> None:
     run_scenario(scenario)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_wait_notices_a_hung_disk_in_an_idle_cluster() -> None:
     async def scenario(world: World) -> None:
         await asyncio.sleep(5)
@@ -106,7 +106,7 @@ def test_a_log_that_does_not_commit_is_reported_until_it_does() -> None:
     run_scenario(scenario)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_wait_succeeds_promptly_under_constant_writes_on_slow_links() -> None:
     async def scenario(world: World) -> None:
         world.cluster.network.set_faults(
@@ -126,7 +126,6 @@ def test_wait_succeeds_promptly_under_constant_writes_on_slow_links() -> None:
     run_scenario(scenario)
 
 
-@pytest.mark.slow
 def test_wait_lists_the_groups_that_cannot_lose_a_node() -> None:
     async def scenario(world: World) -> None:
         assert await world.wait(0) == (0, 1)
@@ -134,7 +133,7 @@ def test_wait_lists_the_groups_that_cannot_lose_a_node() -> None:
     run_scenario(scenario, replicas=2)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("voters", [2, 3])
 def test_wait_needs_the_full_replication_factor_only_below_three_voters(voters: int) -> None:
     async def scenario(world: World) -> None:

@@ -47,8 +47,7 @@ async def deliver_all(sides: Sides) -> None:
 # Requests that arrive late
 
 
-@pytest.mark.slow
-@pytest.mark.smoke("present-put")
+@pytest.mark.long_except("present-put")
 @pytest.mark.parametrize("value", [b"late", None], ids=["put", "delete"])
 @pytest.mark.parametrize("key", [OLD, NEW], ids=["present", "absent"])
 def test_a_stalled_first_attempt_does_not_replace_a_newer_write(
@@ -77,7 +76,6 @@ def test_a_stalled_first_attempt_does_not_replace_a_newer_write(
     run_scenario(scenario)
 
 
-@pytest.mark.slow
 def test_write_with_quorum_replaces_locally_unapplied_version() -> None:
     async def scenario(sides: Sides) -> None:
         await make_n1_follow(sides)
@@ -90,7 +88,7 @@ def test_write_with_quorum_replaces_locally_unapplied_version() -> None:
     run_scenario(scenario)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_contended_key_is_still_written_through_its_group() -> None:
     async def scenario(sides: Sides) -> None:
         async def hammer() -> None:
@@ -140,7 +138,7 @@ OWN_WRITES: dict[str, Callable[[AsyncStore, bytes], Awaitable[object]]] = {
 }
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("first", OWN_WRITES)
 def test_write_after_failover_supersedes_own_unapplied_write(first: str) -> None:
     async def scenario(sides: Sides) -> None:
@@ -163,8 +161,7 @@ def test_write_after_failover_supersedes_own_unapplied_write(first: str) -> None
     run_scenario(scenario)
 
 
-@pytest.mark.smoke("n2-(b'1', b'2')-present")
-@pytest.mark.slow
+@pytest.mark.long_except("n2-(b'1', b'2')-present")
 @pytest.mark.parametrize("key", [OLD, NEW], ids=["present", "absent"])
 @pytest.mark.parametrize("values", [(b"1", b"2"), (b"1", None), (None, b"2")], ids=str)
 @pytest.mark.parametrize("stays_down", ["n1", "n2"])
@@ -188,7 +185,7 @@ def test_a_clients_hinted_writes_on_two_nodes_arrive_in_either_order(
     run_scenario(scenario)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("is_hinted", [False, True], ids=["applied", "hinted"])
 def test_a_read_modify_write_across_a_failover_loses_no_update(is_hinted: bool) -> None:
     async def scenario(sides: Sides) -> None:
@@ -286,7 +283,7 @@ def test_hinted_put_does_not_resurrect_key_deleted_by_others(how: str) -> None:
     run_scenario(scenario, keeps=("cart/", "{cart/"))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("has_replica", [True, False], ids=["replica", "no replica"])
 def test_a_put_recreates_a_key_whose_delete_its_node_has_seen(
     has_replica: bool, monkeypatch: pytest.MonkeyPatch
@@ -311,7 +308,7 @@ def test_a_put_recreates_a_key_whose_delete_its_node_has_seen(
     run_scenario(scenario)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_delete_that_conflicts_is_a_sibling_until_it_is_merged() -> None:
     async def scenario(sides: Sides) -> None:
         await sides.partition()
@@ -328,7 +325,7 @@ def test_a_delete_that_conflicts_is_a_sibling_until_it_is_merged() -> None:
     run_scenario(scenario)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_two_deletes_do_not_conflict_and_an_empty_value_is_no_deletion() -> None:
     async def scenario(sides: Sides) -> None:
         await sides.partition()

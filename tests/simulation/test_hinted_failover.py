@@ -40,7 +40,7 @@ async def deliver_in_order(sides: Sides, *names: str) -> None:
         await asyncio.sleep(8)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("order", [("n1", "n2"), ("n2", "n1")], ids="-".join)
 def test_abandoned_request_does_not_lose_another_clients_write(
     order: tuple[str, str], monkeypatch: pytest.MonkeyPatch
@@ -74,7 +74,7 @@ def test_abandoned_request_does_not_lose_another_clients_write(
     run_scenario(scenario)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("order", [("n1", "n2"), ("n2", "n1")], ids="-".join)
 def test_client_supersedes_own_write_that_replaced_another_clients(
     order: tuple[str, str],
@@ -93,8 +93,7 @@ def test_client_supersedes_own_write_that_replaced_another_clients(
     run_scenario(scenario)
 
 
-@pytest.mark.smoke("delete-no replica")
-@pytest.mark.slow
+@pytest.mark.long_except("delete-no replica")
 @pytest.mark.parametrize("has_replica", [True, False], ids=["replica", "no replica"])
 @pytest.mark.parametrize("first", [b"first", None], ids=["put", "delete"])
 def test_client_reads_its_last_write_after_partial_delivery(
@@ -119,7 +118,6 @@ def test_client_reads_its_last_write_after_partial_delivery(
     run_scenario(scenario)
 
 
-@pytest.mark.slow
 def test_a_failed_write_does_not_hide_the_current_value_from_its_client() -> None:
     async def scenario(sides: Sides) -> None:
         kv = sides.here
@@ -134,7 +132,7 @@ def test_a_failed_write_does_not_hide_the_current_value_from_its_client() -> Non
     run_scenario(scenario)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("value", [b"second", None], ids=["put", "delete"])
 def test_a_client_remembers_a_write_that_went_straight_to_the_group(value: bytes | None) -> None:
     async def scenario(sides: Sides) -> None:
@@ -172,7 +170,7 @@ def test_failed_hinted_write_does_not_block_later_writes() -> None:
     run_scenario(scenario)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(("key", "before"), [(OLD, b"tea"), (NEW, None)], ids=["present", "absent"])
 def test_isolated_node_reads_and_hints_key_locked_by_transaction(
     key: bytes, before: bytes | None
@@ -206,7 +204,7 @@ def test_isolated_node_reads_and_hints_key_locked_by_transaction(
     run_scenario(scenario)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_transaction_over_two_groups_leaves_tombstones_in_both() -> None:
     async def scenario(sides: Sides) -> None:
         by_shard = {
@@ -226,7 +224,7 @@ def test_a_transaction_over_two_groups_leaves_tombstones_in_both() -> None:
     run_scenario(scenario, groups=2)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_replica_that_caught_up_by_snapshot_knows_the_tombstones() -> None:
     async def scenario(sides: Sides) -> None:
         keys = (NEW, b"{cart/8}x")
@@ -250,7 +248,6 @@ def test_a_replica_that_caught_up_by_snapshot_knows_the_tombstones() -> None:
     run_scenario(scenario, keeps=("cart/", "{cart/"), compaction=compaction)
 
 
-@pytest.mark.slow
 def test_a_write_waits_for_an_early_election_instead_of_being_hinted() -> None:
     async def scenario(sides: Sides) -> None:
         cluster = sides.cluster

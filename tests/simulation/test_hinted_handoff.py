@@ -19,11 +19,10 @@ from shardkv.protocol.hinted_handoff import HintedStatus, original_of, sibling_p
 from simulator.node import HINTS as KEPT_DISK
 from simulator.scenario import ScenarioConfig, play
 from tests.support.hinted import IDLE_SECONDS, KEPT, Sides, crash_after_delivery, run_scenario
-from tests.support.seeds import some
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", some(range(1, 9)))
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(1, 9))
 def test_no_hinted_write_is_silently_lost(seed: int) -> None:
     play(f"hinted_handoff/{seed}", ScenarioConfig(also=("hinted-handoff",)))
 
@@ -56,7 +55,7 @@ def test_conflict_keeps_siblings_and_merge_removes_only_seen_ones() -> None:
     run_scenario(body)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_only_plain_writes_to_configured_prefixes_are_hinted() -> None:
     async def body(sides: Sides) -> None:
         here = sides.here
@@ -76,7 +75,7 @@ def test_only_plain_writes_to_configured_prefixes_are_hinted() -> None:
     run_scenario(body)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_without_hinting_unresponsive_node_delays_only_first_call() -> None:
     async def body(sides: Sides) -> None:
         clock = asyncio.get_running_loop().time
@@ -174,7 +173,7 @@ def test_node_reads_its_recent_write_while_its_replica_lags(key: bytes) -> None:
     run_scenario(body)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_hinted_write_does_not_replace_value_it_could_not_read(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -211,7 +210,6 @@ def test_node_sees_delete_of_key_that_it_wrote() -> None:
     run_scenario(body)
 
 
-@pytest.mark.slow
 def test_node_without_replica_expires_its_cached_write(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -227,7 +225,6 @@ def test_node_without_replica_expires_its_cached_write(
     run_scenario(body)
 
 
-@pytest.mark.slow
 def test_continuously_written_key_is_still_handed_off() -> None:
     async def body(sides: Sides) -> None:
         await sides.partition()
@@ -244,7 +241,7 @@ def test_continuously_written_key_is_still_handed_off() -> None:
     run_scenario(body)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_merge_handles_more_siblings_than_fit_one_command() -> None:
     async def body(sides: Sides) -> None:
         many = {f"{{cart/7}}/copy/{n:016x}": "salt" for n in range(600)}

@@ -66,8 +66,6 @@ def run_scenario(
     run(main())
 
 
-@pytest.mark.smoke("True")
-@pytest.mark.slow
 @pytest.mark.parametrize("has_replica", [False, True])
 def test_reads_after_every_sequence_of_puts_and_deletes(has_replica: bool) -> None:
     histories = list(product((b"1", b"", None), (b"2", None), (b"3", b"", None)))

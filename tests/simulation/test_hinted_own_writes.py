@@ -50,7 +50,7 @@ async def deliver(sides: Sides) -> None:
     await sides.heal()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("timeout", [0.4, TIMEOUT_SECONDS])
 @pytest.mark.parametrize(("key", "value"), [(OLD, b"rum"), (OLD, None), (NEW, b"salt")], ids=str)
 def test_a_client_reads_and_supersedes_its_write_on_a_node_that_hangs(
@@ -68,7 +68,6 @@ def test_a_client_reads_and_supersedes_its_write_on_a_node_that_hangs(
     run_scenario(scenario)
 
 
-@pytest.mark.slow
 def test_a_read_fails_over_within_its_timeout_and_finds_a_newer_value() -> None:
     async def scenario(sides: Sides) -> None:
         await sides.here.put(OLD, "ours", consistency="one")
@@ -93,7 +92,7 @@ def test_only_own_writes_are_read_from_client_memory_in_outage() -> None:
     run_scenario(scenario)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("value", [b"second", None], ids=["put", "delete"])
 def test_write_does_not_overtake_own_hinted_write(
     value: bytes | None,
@@ -133,7 +132,7 @@ def test_late_response_does_not_suspend_node_discovery() -> None:
     run_scenario(scenario)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_client_with_one_endpoint_discovers_the_nodes_to_fail_over_to() -> None:
     async def scenario(sides: Sides) -> None:
         transport = sides.cluster.network.transport(Address("newcomer"))
@@ -152,7 +151,6 @@ def test_a_client_with_one_endpoint_discovers_the_nodes_to_fail_over_to() -> Non
     run_scenario(scenario)
 
 
-@pytest.mark.slow
 def test_closing_the_client_ends_a_write_that_waits_for_a_node() -> None:
     async def scenario(sides: Sides) -> None:
         await sides.here.put(OLD, "first", consistency="one")

@@ -12,7 +12,8 @@ from shardkv.protocol.kv import KV
 from shardkv.store.async_store import AsyncStore
 from simulator.cluster import SimCluster
 from tests.support.redis_cluster import World, run_with_gateways
-from tests.support.seeds import some
+
+pytestmark = pytest.mark.long
 
 LAG_SECONDS = 1.5
 """How long after the new leader acknowledged a write a waiting client may learn of it."""
@@ -41,9 +42,8 @@ def hang(cluster: SimCluster, key: bytes, how: str = "pause") -> Callable[[], No
     return cluster.network.heal
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("how", ["pause", "unplug", "cut from peers"])
-@pytest.mark.parametrize("seed", some(range(8)))
+@pytest.mark.parametrize("seed", range(8))
 def test_watches_and_caches_follow_the_new_leader(how: str, seed: int) -> None:
     async def scenario(world: World) -> None:
         kv = client(world)
@@ -65,8 +65,7 @@ def test_watches_and_caches_follow_the_new_leader(how: str, seed: int) -> None:
     run_with_gateways(scenario, gateways=0, seed=seed)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", some(range(8)))
+@pytest.mark.parametrize("seed", range(8))
 def test_a_lock_waiter_follows_the_new_leader(seed: int) -> None:
     async def scenario(world: World) -> None:
         held = await world.kv.lock("job", ttl=600).acquire()
@@ -83,8 +82,7 @@ def test_a_lock_waiter_follows_the_new_leader(seed: int) -> None:
     run_with_gateways(scenario, gateways=0, seed=seed)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", some(range(4)))
+@pytest.mark.parametrize("seed", range(4))
 def test_blocking_redis_commands_follow_the_new_leader(seed: int) -> None:
     async def scenario(world: World) -> None:
         worker = world.client(0)
@@ -99,7 +97,6 @@ def test_blocking_redis_commands_follow_the_new_leader(seed: int) -> None:
     run_with_gateways(scenario, seed=seed)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("node", range(3))
 def test_redis_subscribers_follow_the_new_leader(node: int) -> None:
     async def scenario(world: World) -> None:
@@ -115,7 +112,6 @@ def test_redis_subscribers_follow_the_new_leader(node: int) -> None:
     run_with_gateways(scenario)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("how", ["pause", "unplug", "cut from peers"])
 def test_a_large_write_does_not_mistake_a_hung_leader_for_a_slow_link(how: str) -> None:
     async def scenario(world: World) -> None:
@@ -145,12 +141,10 @@ def measured(during: Callable[[World, AsyncStore], Awaitable[None]]) -> int:
     return run_with_gateways(scenario, gateways=0)
 
 
-@pytest.mark.slow
 def test_idle_watches_cost_one_call_per_second_and_node() -> None:
     assert 0 < measured(lambda *_: asyncio.sleep(10)) <= 2 * 10
 
 
-@pytest.mark.slow
 def test_a_slow_link_does_not_interrupt_polls() -> None:
     async def slow(world: World, _: AsyncStore) -> None:
         for node in world.cluster.nodes.values():

@@ -15,7 +15,7 @@ from shardkv.protocol.index_terms import parse
 from tests.support.limited_users import AuthorizedCluster, key_in, shard_of, with_users
 from tests.support.users import OPS
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 NAME = c.IdempotencyKey(b"n" * 16)
 HOME = 0
 

@@ -19,7 +19,6 @@ from simulator.cluster import SimCluster
 from simulator.index_history import Query, Question
 from simulator.index_workload import KINDS
 from simulator.scenario import ScenarioConfig, play
-from tests.support.seeds import release_except
 from tests.support.simulated_indexes import run_indexes
 
 YOUNG = Question(b"", {}, range(5))
@@ -137,9 +136,8 @@ def test_a_throttled_step_gets_its_whole_timeout_again(monkeypatch) -> None:
     run(main())
 
 
-@pytest.mark.slow
-@pytest.mark.patches
-@pytest.mark.parametrize("seed", release_except(range(1, 13), 1, 2))
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(1, 13))
 def test_indexes_match_their_records_while_shards_move(seed: int) -> None:
     # In odd seeds, the locks of a crashed client may stall the others for most of the run.
     succeeded = run_indexes(seed).keys()
@@ -148,8 +146,8 @@ def test_indexes_match_their_records_while_shards_move(seed: int) -> None:
     assert seed % 2 or {"violation", "misfit", "replacement"} <= succeeded
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", release_except(range(1, 9), 1))
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(1, 9))
 def test_indexes_match_their_records_under_faults(seed: int) -> None:
     outcome, _ = play(seed, ScenarioConfig(seconds=6, also=("indexes", "changes")))
 

@@ -19,8 +19,6 @@ from simulator.old_indexes import create_old_index
 from tests.support.older_nodes import run_as_older
 from tests.support.one_node import in_virtual_time, one_node
 
-pytestmark = pytest.mark.slow
-
 CUT_OFF = '{"email": "cut@x"'
 
 
@@ -55,6 +53,7 @@ async def at_level_8(groups):
     return cluster, kv, upgrade
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("groups", [1, 2])
 @in_virtual_time
 async def test_below_level_9_no_catalog_gets_definitions_and_an_old_index_is_kept(
@@ -88,6 +87,7 @@ class Product:
     tags: list[str]
 
 
+@pytest.mark.long
 @in_virtual_time
 async def test_below_level_9_an_index_that_needs_its_definitions_is_refused():
     _, kv, upgrade = await at_level_8(1)
@@ -127,6 +127,7 @@ async def test_an_old_index_is_not_used_for_a_default_that_a_later_record_relies
             await users.where(plan="free").first()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("groups", [1, 2])
 @in_virtual_time
 async def test_shards_reject_misfits_only_from_level_9_on(groups):
@@ -149,6 +150,7 @@ async def test_shards_reject_misfits_only_from_level_9_on(groups):
             await write()
 
 
+@pytest.mark.long
 @in_virtual_time
 async def test_values_stay_unique_and_queries_work_throughout_a_replacement(monkeypatch):
     run_step = ClientInternals.run_index_step
@@ -196,6 +198,7 @@ async def test_a_replacement_finds_the_duplicates_that_only_a_default_creates():
         assert await defined(kv) == [False]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("groups", [1, 2])
 @in_virtual_time
 async def test_a_commit_of_format_9_waits_without_locking_or_delaying_anything(groups):

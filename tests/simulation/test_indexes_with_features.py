@@ -28,8 +28,6 @@ from tests.support.one_node import in_virtual_time
 from tests.support.recovery_cluster import G1, G2, NullInvariants, World
 from tests.support.redis_cluster import Error, run_with_gateways
 
-pytestmark = pytest.mark.slow
-
 USERS = {f"u{n}": {"email": n} for n in range(18)}
 
 
@@ -71,6 +69,7 @@ async def restored(scene, cut, sink, exact=True):
     return new.client()[0]
 
 
+@pytest.mark.long
 @in_virtual_time
 async def test_a_backup_beside_unique_writes_restores_a_ready_index():
     async with quiet_cluster("writes", nodes=1, groups=2) as scene:
@@ -89,6 +88,7 @@ async def test_a_backup_beside_unique_writes_restores_a_ready_index():
     await assert_complete_and_unique(kv)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_exact", [True, False])
 @in_virtual_time
 async def test_only_a_backup_that_is_not_one_instant_restores_a_suspended_index(is_exact):
@@ -106,6 +106,7 @@ async def test_only_a_backup_that_is_not_one_instant_restores_a_suspended_index(
     await assert_complete_and_unique(kv)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("state", ["building", "enforced"])
 @in_virtual_time
 async def test_create_index_finishes_a_build_that_a_backup_has_caught(state, monkeypatch):
@@ -133,6 +134,7 @@ async def test_create_index_finishes_a_build_that_a_backup_has_caught(state, mon
     await assert_complete_and_unique(kv)
 
 
+@pytest.mark.long
 @in_virtual_time
 async def test_a_point_in_time_restore_replays_builds_and_unique_writes(tmp_path: Path):
     async with quiet_cluster("history", nodes=1, groups=2) as scene:
@@ -152,6 +154,7 @@ async def test_a_point_in_time_restore_replays_builds_and_unique_writes(tmp_path
 # Lost shards and full disks
 
 
+@pytest.mark.long
 def test_create_index_rebuilds_an_index_that_lost_shards_with_a_group(monkeypatch):
     monkeypatch.setattr("simulator.cluster.RaftInvariants", NullInvariants)
     monkeypatch.setattr("simulator.node.watch_barrier", lambda *_: None)
@@ -180,6 +183,7 @@ def test_create_index_rebuilds_an_index_that_lost_shards_with_a_group(monkeypatc
     run(main(), seed="indexes")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("groups", [1, 2])
 @in_virtual_time
 async def test_a_full_disk_refuses_a_build_and_allows_a_drop(groups):
@@ -202,6 +206,7 @@ async def test_a_full_disk_refuses_a_build_and_allows_a_drop(groups):
 # Other kinds of writes
 
 
+@pytest.mark.long
 @in_virtual_time
 async def test_a_lease_holds_a_unique_value_until_it_ends():
     async with quiet_cluster("lease", nodes=1, groups=2) as scene:
@@ -231,6 +236,7 @@ def commands(value):
     )
 
 
+@pytest.mark.long
 def test_redis_rejects_a_misfit_on_every_path_and_runs_its_neighbors():
     async def scenario(world) -> None:
         client, misfit = world.client(), document([])
@@ -249,6 +255,7 @@ def test_redis_rejects_a_misfit_on_every_path_and_runs_its_neighbors():
     run_with_gateways(scenario, gateways=1)
 
 
+@pytest.mark.long
 def test_redis_verifies_a_new_unique_value_on_every_path_and_runs_its_neighbors():
     async def scenario(world) -> None:
         users, client = await indexed(world.kv), world.client()
@@ -277,6 +284,7 @@ def test_redis_verifies_a_new_unique_value_on_every_path_and_runs_its_neighbors(
     run_with_gateways(scenario, gateways=1)
 
 
+@pytest.mark.long
 def test_a_hinted_write_of_a_new_unique_value_becomes_a_sibling():
     async def scenario(sides: hinted.Sides) -> None:
         carts = await indexed(sides.there, "cart/")
@@ -298,6 +306,7 @@ def test_a_hinted_write_of_a_new_unique_value_becomes_a_sibling():
     hinted.run_scenario(scenario)
 
 
+@pytest.mark.long
 def test_a_misfit_is_rejected_with_a_quorum_and_becomes_a_sibling_without_one():
     async def scenario(sides: hinted.Sides) -> None:
         carts, misfit = sides.there.view("cart/"), document([])

@@ -33,7 +33,7 @@ from simulator.weaker_reads import WeakerReads
 from simulator.workload import Workload, WorkloadConfig
 from tests.support.migration_model import half_a_batch
 
-pytestmark = pytest.mark.release  # these test the checkers, which seldom change
+pytestmark = pytest.mark.long  # these test the checkers, which seldom change
 
 SMALL = ScenarioConfig(seconds=4.0, topology="T1", faults=("changes", "loss"))
 

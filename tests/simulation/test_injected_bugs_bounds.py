@@ -35,7 +35,7 @@ from simulator.observer import InvariantBroken, Observer
 from simulator.scenario import RunFailed, ScenarioConfig, play
 from simulator.wait_graph import Wait, WaitGraph
 
-pytestmark = pytest.mark.release  # these test the checkers, which seldom change
+pytestmark = pytest.mark.long  # these test the checkers, which seldom change
 
 Patch = pytest.MonkeyPatch
 

@@ -22,7 +22,7 @@ from tests.support.users import OPS, WRITER
 LONG = "k" * 5000
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_bad_key_at_the_gateway_fails_no_other_command() -> None:
     commands = ["GET ?", "TTL ?", "EXISTS ?", "SET ? v", "INCR ?", "DEL ?", "EXPIRE ? 5"]
     commands += ["MGET good ?", "MSET good other ? v", "LPUSH ? v", "BLPOP ? 1", "RENAME good ?"]
@@ -44,8 +44,6 @@ def test_a_bad_key_at_the_gateway_fails_no_other_command() -> None:
     run_with_gateways(scenario, gateways=1)
 
 
-@pytest.mark.smoke("spread")
-@pytest.mark.slow
 @pytest.mark.parametrize("consistency", ["linearizable", "spread"])
 def test_a_read_that_only_the_node_rejects_fails_alone(consistency: str) -> None:
     async def scenario(world: AuthorizedCluster) -> None:

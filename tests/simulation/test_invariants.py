@@ -47,8 +47,7 @@ def printed() -> set[str]:
     }
 
 
-@pytest.mark.release
-@pytest.mark.gate
+@pytest.mark.long
 def test_printed_and_defined_invariant_ids_match() -> None:
     assert len(printed()) > 45
     assert printed() | BY_TESTS == set(INVARIANTS)
@@ -61,7 +60,7 @@ def test_broken_invariant_error_includes_its_definition() -> None:
     assert broken.__notes__ == [f"invariant R2: {INVARIANTS['R2']}"]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_module_that_lists_invariants_lists_all_that_it_prints() -> None:
     for path in (ROOT / "simulator").rglob("*.py"):
         source = path.read_text(encoding="utf-8")
@@ -72,7 +71,6 @@ def test_a_module_that_lists_invariants_lists_all_that_it_prints() -> None:
             assert set(ID.findall(source)) <= set(listed), path
 
 
-@pytest.mark.slow
 def test_every_required_probe_is_counted_somewhere() -> None:
     sources = [path for path in (ROOT / "simulator").rglob("*.py") if path.name != "observer.py"]
     text = "".join(path.read_text(encoding="utf-8") for path in sources)
@@ -150,7 +148,7 @@ def test_stale_read_breaks_c2_and_false_write_outcome_c4() -> None:
         assert broken_invariant(failure.value) == invariant
 
 
-@pytest.mark.release
+@pytest.mark.long
 def test_a_trace_is_the_same_twice_and_shows_messages_and_faults() -> None:
     config = ScenarioConfig(seconds=2.0, faults=("crash", "loss"))
     traces: list[list[str]] = [[], []]
@@ -179,7 +177,7 @@ def test_a_history_line_is_as_documented() -> None:
     )
 
 
-@pytest.mark.release
+@pytest.mark.long
 def test_history_has_one_line_per_batch_write() -> None:
     """A checker that knows nothing of batches can then still check the history key by key."""
     _, history = play(11, ScenarioConfig(seconds=2.0, faults=()))
@@ -234,7 +232,7 @@ def test_the_observer_keeps_the_last_events_and_a_hash_of_all() -> None:
     assert body == run(main())[2]
 
 
-@pytest.mark.release
+@pytest.mark.long
 def test_failure_report_has_replay_command_and_shrunk_run(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -259,7 +257,7 @@ def test_failure_report_has_replay_command_and_shrunk_run(
     assert len(shrunk[1]) < len(words) + 10
 
 
-@pytest.mark.release
+@pytest.mark.long
 def test_a_campaign_prints_its_figures(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -274,7 +272,7 @@ def test_a_campaign_prints_its_figures(
         assert figure in said
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_faults_of_a_run_can_be_named() -> None:
     outcome, _ = play(5, ScenarioConfig(seconds=2.0, faults=()))
 
@@ -283,7 +281,7 @@ def test_the_faults_of_a_run_can_be_named() -> None:
     assert len(set(FAULTS)) == len(FAULTS)
 
 
-@pytest.mark.release
+@pytest.mark.long
 def test_live_bytes_equals_size_of_live_rows(monkeypatch: pytest.MonkeyPatch) -> None:
     """During migrations, dropped generations are stored next to live ones and must not count."""
     weighed: list[int] = []

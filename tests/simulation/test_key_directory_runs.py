@@ -8,6 +8,8 @@ from shardkv.group.statemachine.rows import DIRECTORY_CURSOR_KEY, encode_cursor
 from simulator.knobs import Knobs
 from simulator.scenario import RunFailed, ScenarioConfig, play
 
+pytestmark = pytest.mark.long
+
 CONFIG = ScenarioConfig(
     seconds=6.0,
     topology="T1",
@@ -16,7 +18,6 @@ CONFIG = ScenarioConfig(
 )
 
 
-@pytest.mark.slow
 def test_an_ordinary_run_compares_directories_with_scans():
     outcome, _ = play(1, ScenarioConfig(seconds=4.0, topology="T1"))
     assert outcome.probes["key directory compared with a scan"] > 10
@@ -35,7 +36,6 @@ def ends_a_build_after_its_first_step(patch):
     patch.setattr(directory_keeper, "build_step", lambda *arguments: [*step(*arguments), end])
 
 
-@pytest.mark.release
 @pytest.mark.parametrize(
     "inject",
     [ignores_writes, keeps_the_keys_of_shards_that_have_left, ends_a_build_after_its_first_step],

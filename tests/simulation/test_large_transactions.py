@@ -42,7 +42,7 @@ def tiny_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(large, "WAVE_OPERATIONS", 4)
 
 
-@pytest.mark.release
+@pytest.mark.long
 @pytest.mark.usefixtures("tiny_pieces")
 @pytest.mark.parametrize("seed", range(3))
 def test_transfers_in_pieces_are_serializable_under_faults(seed: int) -> None:
@@ -52,7 +52,7 @@ def test_transfers_in_pieces_are_serializable_under_faults(seed: int) -> None:
     assert seen["finish KEY_LOCKED"] > 0, "no shard held several pieces"
 
 
-@pytest.mark.release
+@pytest.mark.long
 @pytest.mark.usefixtures("tiny_pieces")
 @pytest.mark.parametrize("seed", range(3))
 def test_conflicting_writers_are_atomic_under_moves_and_failovers(seed: int) -> None:
@@ -85,7 +85,7 @@ def test_conflicting_writers_are_atomic_under_moves_and_failovers(seed: int) -> 
     run(main(), seed=f"large {seed}")
 
 
-@pytest.mark.release
+@pytest.mark.long
 @pytest.mark.usefixtures("tiny_pieces")
 def test_a_backup_has_all_pieces_of_a_transaction_or_none() -> None:
     assert take_backups(0, backups=3) >= 1
@@ -122,7 +122,7 @@ def abandoned_at(step: str) -> tuple[bytes | None, float]:
     return run(main(), seed=step)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.usefixtures("tiny_pieces")
 @pytest.mark.parametrize(("step", "value"), [("prepare", None), ("commit", b"1"), ("finish", b"1")])
 def test_leaders_finish_every_piece_that_a_dead_client_left(step: str, value: bytes | None) -> None:
@@ -132,7 +132,7 @@ def test_leaders_finish_every_piece_that_a_dead_client_left(step: str, value: by
     assert seconds < PIECE_TIMEOUT_SECONDS + 2.0
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.usefixtures("tiny_pieces")
 def test_a_shard_that_reports_ok_with_pieces_left_is_caught(
     monkeypatch: pytest.MonkeyPatch,
@@ -148,7 +148,6 @@ def test_a_shard_that_reports_ok_with_pieces_left_is_caught(
         abandoned_at("commit")
 
 
-@pytest.mark.slow
 def test_results_and_failures_refer_to_the_callers_positions() -> None:
     async def main() -> None:
         cluster = SimCluster(RngStreams("positions"), nodes=3, groups=1, nshards=1)
@@ -169,7 +168,6 @@ def test_results_and_failures_refer_to_the_callers_positions() -> None:
     run(main(), seed="positions")
 
 
-@pytest.mark.slow
 def test_a_transaction_above_a_limit_is_rejected_before_it_is_sent() -> None:
     async def main() -> None:
         cluster = SimCluster(RngStreams("limits"), nodes=3, groups=1, nshards=2)
@@ -191,7 +189,7 @@ def test_a_transaction_above_a_limit_is_rejected_before_it_is_sent() -> None:
     run(main(), seed="limits")
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_transaction_waits_for_the_feature_level_until_its_timeout() -> None:
     async def main() -> None:
         cluster = SimCluster(RngStreams("older"), nodes=3, groups=1, nshards=2)

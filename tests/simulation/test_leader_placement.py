@@ -62,8 +62,7 @@ def is_led_elsewhere(cluster: SimCluster, home: SimNode) -> bool:
     return led.total() == len(cluster.placement) and str(home.name) not in led
 
 
-@pytest.mark.smoke("0-pause")
-@pytest.mark.slow
+@pytest.mark.long_except("0-pause")
 @pytest.mark.parametrize("fault", [SimNode.pause, SimNode.crash])
 @pytest.mark.parametrize("seed", some(range(6)))
 def test_groups_fail_over_to_the_same_node(seed: int, fault: Callable[[SimNode], None]) -> None:
@@ -104,7 +103,7 @@ def test_stopping_node_transfers_all_groups_to_one_node(seed: int) -> None:
     run_scenario(seed, scenario)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_leaders_colocate_when_idle_and_spread_under_load() -> None:
     async def scenario(cluster: SimCluster, clerk: AsyncStore) -> None:
         for gid in (2, 5, 7, 8):

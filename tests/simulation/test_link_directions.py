@@ -22,8 +22,6 @@ from shardkv.diagnosis.health_checks import observe
 from shardkv.diagnosis.survey import survey
 from simulator.cluster import SimCluster
 
-pytestmark = pytest.mark.patches
-
 
 async def start_cluster() -> SimCluster:
     policy = HealPolicy(heal=False)

@@ -95,8 +95,7 @@ async def is_sure_throughout(held: HeldLock, rival: Rival, seconds: float) -> bo
     return was_sure
 
 
-@pytest.mark.smoke("0-answers_are_slow-10.0")
-@pytest.mark.slow
+@pytest.mark.long_except("0-answers_are_slow-10.0")
 @pytest.mark.parametrize(
     ("outage", "outlives"),
     some(
@@ -106,7 +105,7 @@ async def is_sure_throughout(held: HeldLock, rival: Rival, seconds: float) -> bo
             (leaders_are_cut_off, TTL),
             (answers_are_slow, TTL),
         ],
-        quick=4,
+        ordinary=4,
     ),
 )
 @pytest.mark.parametrize("seed", some(range(6)))
@@ -138,7 +137,7 @@ def test_lock_survives_short_outages(outage: Outage, outlives: float, seed: int)
     run_scenario(scenario, seed=seed)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("outage", [nobody_is_reached, answers_are_slow])
 def test_lease_keys_survive_outages_up_to_half_the_ttl(outage: Outage) -> None:
     """This holds wherever the outage starts between two renewals."""

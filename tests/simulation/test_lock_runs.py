@@ -18,11 +18,10 @@ from shardkv.recipes.locks import QUERY_SECONDS, Claim, Lock, list_claims
 from shardkv.store.async_store import AsyncStore
 from simulator.lock_runs import play
 from simulator.observer import InvariantBroken
-from tests.support.seeds import some
 
 
-@pytest.mark.release
-@pytest.mark.parametrize("seed", some(range(1, 9), 2))
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(1, 9))
 def test_counter_under_lock_loses_no_update(seed: int) -> None:
     turns = play(seed)
 
@@ -30,8 +29,7 @@ def test_counter_under_lock_loses_no_update(seed: int) -> None:
     assert came > 5, "too few increments completed to prove anything"
 
 
-@pytest.mark.smoke("in a short queue alone")
-@pytest.mark.slow
+@pytest.mark.long_except("in a short queue alone")
 @pytest.mark.parametrize(
     "keys_max",
     [1_000, 2, 0],
@@ -116,7 +114,7 @@ SEEDS: Final = {
 }  # fmt: skip
 
 
-@pytest.mark.release
+@pytest.mark.long
 @pytest.mark.parametrize("bug", BUGS)
 def test_checker_detects_injected_lock_bugs(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
     BUGS[bug](monkeypatch)

@@ -16,11 +16,10 @@ from shardkv.protocol.locks import LockInfo, QueueStatus
 from shardkv.recipes.locks import RENEWALS, HeldLock
 from shardkv.store.async_store import AsyncStore
 from simulator.cluster import SimCluster
-from tests.support.seeds import some
 from tests.support.simulated_locks import run_scenario
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("is_old", [False, True], ids=["nodes of today", "nodes of before"])
 def test_lock_is_exclusive_and_fifo(is_old: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     """Older nodes do not report a claim's position, so clients inspect the queue themselves."""
@@ -51,7 +50,7 @@ def test_lock_is_exclusive_and_fifo(is_old: bool, monkeypatch: pytest.MonkeyPatc
     run_scenario(scenario)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_lock_costs_one_put_and_delete_and_passes_on_promptly() -> None:
     """Latencies are compared on the same network.
 
@@ -95,7 +94,6 @@ def test_lock_costs_one_put_and_delete_and_passes_on_promptly() -> None:
     run_scenario(scenario)
 
 
-@pytest.mark.slow
 def test_unresponsive_leader_delays_lock_only_briefly() -> None:
     """This applies both to a new request for a lock and to a client that is already waiting."""
 
@@ -128,7 +126,6 @@ def test_unresponsive_leader_delays_lock_only_briefly() -> None:
     run_scenario(scenario)
 
 
-@pytest.mark.slow
 def test_leader_reports_lock_queue_status() -> None:
     """The leader responds at once if the status is final, and otherwise when the claim is first.
 
@@ -177,7 +174,6 @@ def _servers(cluster: SimCluster) -> list[GroupServer]:
     return [s for each in assemblies if each is not None for s in each.service.groups.values()]
 
 
-@pytest.mark.slow
 def test_lock_holder_can_be_queried() -> None:
     async def scenario(_: SimCluster, clerks: list[AsyncStore]) -> None:
         one, other, *_rest = clerks
@@ -209,7 +205,6 @@ def test_lock_of_dead_holder_expires_after_ttl() -> None:
     run_scenario(scenario)
 
 
-@pytest.mark.slow
 def test_writes_through_a_lost_lock_are_fenced() -> None:
     """The claim is deleted manually. Fencing applies in whichever group owns the written key."""
 
@@ -264,7 +259,7 @@ async def _take_away(clerk: AsyncStore, name: str) -> None:
         await clerk.delete(row.key)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("is_over", [True, False], ids=["who entered has ended", "has gone on"])
 def test_lock_loss_cancels_working_task_not_entering_task(is_over: bool) -> None:
     """One task enters the block, and another works in it and exits it."""
@@ -303,7 +298,7 @@ def test_lock_loss_cancels_working_task_not_entering_task(is_over: bool) -> None
     run_scenario(scenario)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_loss_of_long_ttl_lock_is_noticed_within_a_minute() -> None:
     async def scenario(_: SimCluster, clerks: list[AsyncStore]) -> None:
         one, other, *_rest = clerks
@@ -318,7 +313,7 @@ def test_loss_of_long_ttl_lock_is_noticed_within_a_minute() -> None:
     run_scenario(scenario)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("is_old", [False, True], ids=["nodes of today", "nodes of before"])
 def test_waiter_requeues_when_its_claim_is_deleted(
     is_old: bool, monkeypatch: pytest.MonkeyPatch
@@ -349,7 +344,6 @@ def test_waiter_requeues_when_its_claim_is_deleted(
     run_scenario(scenario)
 
 
-@pytest.mark.slow
 def test_cancelled_waiter_leaves_the_queue() -> None:
     async def scenario(_: SimCluster, clerks: list[AsyncStore]) -> None:
         one, other, third, *_rest = clerks
@@ -368,8 +362,8 @@ def test_cancelled_waiter_leaves_the_queue() -> None:
     run_scenario(scenario)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", some(range(6)))
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(6))
 def test_random_cancellation_keeps_exclusion_and_leaks_no_claim(seed: int) -> None:
     """Tasks are canceled while they enqueue, wait, hold or release.
 
@@ -407,7 +401,7 @@ def test_random_cancellation_keeps_exclusion_and_leaks_no_claim(seed: int) -> No
     run_scenario(scenario, seed=seed)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_cancel_during_enqueue_leaks_no_claim() -> None:
     """The claim may be in flight.
 
@@ -432,7 +426,6 @@ def test_cancel_during_enqueue_leaks_no_claim() -> None:
     run_scenario(scenario)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_cancelled", [False, True])
 def test_abandoned_claim_is_deleted_before_client_closes(is_cancelled: bool) -> None:
     """The client closes right away, as a CLI command does.
@@ -456,7 +449,6 @@ def test_abandoned_claim_is_deleted_before_client_closes(is_cancelled: bool) -> 
     run_scenario(scenario)
 
 
-@pytest.mark.slow
 def test_lock_and_lease_blocks_exit_while_cluster_is_down() -> None:
     """Exiting must not wait for the TTL, which may be a day."""
 
@@ -492,7 +484,6 @@ def test_lock_rejects_reentry_and_invalid_arguments() -> None:
     run_scenario(scenario)
 
 
-@pytest.mark.slow
 def test_transaction_under_lock_retries_and_keeps_the_lock() -> None:
     async def scenario(_: SimCluster, clerks: list[AsyncStore]) -> None:
         one = clerks[0]
@@ -539,7 +530,7 @@ def cut_off(kv_sure: float | None, monkeypatch: pytest.MonkeyPatch) -> float:
     return found[0]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_partitioned_holder_is_unsure_before_lock_passes_on(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -573,7 +564,6 @@ def test_late_claim_reply_does_not_extend_lock_validity() -> None:
     run_scenario(scenario)
 
 
-@pytest.mark.slow
 def test_lock_object_is_reusable_after_timeout() -> None:
     async def scenario(_: SimCluster, clerks: list[AsyncStore]) -> None:
         lock = clerks[1].lock("a", wait=1)
@@ -586,7 +576,6 @@ def test_lock_object_is_reusable_after_timeout() -> None:
     run_scenario(scenario)
 
 
-@pytest.mark.slow
 def test_renewal_is_measured_from_send_time(monkeypatch: pytest.MonkeyPatch) -> None:
     """K5: one renewal is applied after 2.5 s and its response takes 4 s more.
 
@@ -616,7 +605,6 @@ def test_renewal_is_measured_from_send_time(monkeypatch: pytest.MonkeyPatch) -> 
     run_scenario(scenario)
 
 
-@pytest.mark.slow
 def test_nodes_report_holder_regardless_of_renewal_order() -> None:
     async def scenario(cluster: SimCluster, clerks: list[AsyncStore]) -> None:
         async with clerks[0].lock("a", ttl=5, value="holds") as held:

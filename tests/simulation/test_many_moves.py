@@ -9,6 +9,8 @@ from labrpc.sim.loop import run
 from raft.types import GroupId
 from simulator.cluster import SimCluster
 
+pytestmark = pytest.mark.long
+
 KEYS = 1_000
 """The test also passes with 10,000 keys, but takes ten times as long."""
 TURNS = 100
@@ -54,6 +56,5 @@ async def there_and_back(turns: int, keys: int) -> None:
     await admin.close()
 
 
-@pytest.mark.release
 def test_every_key_survives_a_hundred_moves() -> None:
     run(there_and_back(TURNS, KEYS), seed="many moves")

@@ -8,12 +8,13 @@ from simulator.cli import run_seed
 from simulator.cluster import SimCluster
 from simulator.scenario import ScenarioConfig
 
+pytestmark = pytest.mark.long
+
 
 def clusters() -> set[SimCluster]:
     return {one for one in gc.get_objects() if type(one) is SimCluster}
 
 
-@pytest.mark.release
 def test_finished_runs_are_garbage_collected() -> None:
     """A cluster contains reference cycles, so it must be collected before the next run's event loop
     freezes the existing objects."""

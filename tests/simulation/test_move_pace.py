@@ -31,8 +31,6 @@ from tests.support.paced_moves import (
     set_low_space,
 )
 
-pytestmark = pytest.mark.slow
-
 BUSY_BYTES_PER_SECOND = 200_000
 VALUE = bytes(20_000)
 
@@ -93,6 +91,7 @@ def check_estimates(estimates: Sequence[tuple[int | None, float]]) -> None:
     assert all(one == pytest.approx(real, rel=0.3, abs=2) for one, real in given), estimates
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("groups", "megabytes"),
     [
@@ -123,6 +122,7 @@ def compress(monkeypatch: pytest.MonkeyPatch, ratio: int) -> None:
     monkeypatch.setattr(SimDisk, "size", lambda disk, lo, hi: size(disk, lo, hi) // ratio)
 
 
+@pytest.mark.long
 def test_the_shards_that_have_arrived_correct_the_estimate_for_compression(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -138,6 +138,7 @@ def test_the_shards_that_have_arrived_correct_the_estimate_for_compression(
     run_scenario(scenario)
 
 
+@pytest.mark.long
 def test_a_shard_that_exceeds_its_estimated_size_has_no_estimate(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -153,6 +154,7 @@ def test_a_shard_that_exceeds_its_estimated_size_has_no_estimate(
     run_scenario(scenario)
 
 
+@pytest.mark.long
 def test_a_stalled_move_has_no_estimate_and_a_resumed_one_ignores_the_stall(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -173,6 +175,7 @@ def test_a_stalled_move_has_no_estimate_and_a_resumed_one_ignores_the_stall(
     run_scenario(scenario)
 
 
+@pytest.mark.long
 def test_a_source_without_a_quorum_has_no_estimate_although_rows_still_arrive(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -200,6 +203,7 @@ def test_a_source_without_a_quorum_has_no_estimate_although_rows_still_arrive(
     run_scenario(scenario)
 
 
+@pytest.mark.long
 def test_a_new_budget_changes_the_pace_and_the_estimate_of_a_running_move(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -223,6 +227,7 @@ def test_a_new_budget_changes_the_pace_and_the_estimate_of_a_running_move(
     run_scenario(scenario)
 
 
+@pytest.mark.long
 def test_an_earlier_configuration_that_is_still_migrating_prevents_an_estimate(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -28,7 +28,8 @@ from simulator.history import History, Kind
 from simulator.linearizability import check_list, check_register
 from simulator.workload import Workload, WorkloadConfig
 from tests.support.replica_moves import Operators, all_nodes_known, holds, until, voters
-from tests.support.seeds import some
+
+pytestmark = pytest.mark.long
 
 BY_HAND = HealPolicy(heal=False)
 
@@ -81,8 +82,7 @@ def membership_index(cluster: SimCluster, gid: int) -> int:
     return node.host.replicas[GroupId(gid)].core.log.membership_index
 
 
-@pytest.mark.release
-@pytest.mark.parametrize("seed", some(range(6)))
+@pytest.mark.parametrize("seed", range(6))
 def test_replacement_survives_operator_and_node_crashes(seed: int) -> None:
     """G1, G3: replacing n2 with n5 in the controller and group 2 succeeds on a final retry.
 
@@ -126,7 +126,6 @@ def test_replacement_survives_operator_and_node_crashes(seed: int) -> None:
     run_scenario(seed, scenario)
 
 
-@pytest.mark.slow
 def test_wiped_node_replaces_itself_with_new_replica_ids() -> None:
     """The node returns under its name with an empty disk, and must not reuse its lost voter IDs."""
 
@@ -153,7 +152,6 @@ def test_wiped_node_replaces_itself_with_new_replica_ids() -> None:
     run_scenario("its own place", scenario)
 
 
-@pytest.mark.slow
 def test_clients_with_old_endpoints_survive_moving_every_replica() -> None:
     """The controller moves too, and clients must find it from its original addresses."""
 
@@ -180,7 +178,6 @@ def test_clients_with_old_endpoints_survive_moving_every_replica() -> None:
     run_scenario("every replica", scenario)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_conflicting_member_changes_each_succeed_or_are_refused(seed: int) -> None:
     """O4: n2 is replaced with both n5 and n6, concurrently with a transfer and a removal."""
@@ -204,7 +201,6 @@ def test_conflicting_member_changes_each_succeed_or_are_refused(seed: int) -> No
     run_scenario(f"wishes/{seed}", scenario)
 
 
-@pytest.mark.slow
 def test_change_that_would_lose_quorum_is_refused() -> None:
     """A change is refused if it loses the quorum or the last voter, or has an unknown target.
 
@@ -250,7 +246,6 @@ def test_change_that_would_lose_quorum_is_refused() -> None:
     run_scenario("quorum", scenario)
 
 
-@pytest.mark.release
 def test_directory_tracks_membership_monotonically() -> None:
     """Each report carries the log index of its membership.
 
@@ -289,7 +284,6 @@ def test_directory_tracks_membership_monotonically() -> None:
     run_scenario("directory", scenario)
 
 
-@pytest.mark.slow
 def test_replacing_a_dead_node_with_itself_is_refused() -> None:
     async def scenario(cluster: SimCluster, operators: Operators) -> None:
         await operators.replace("n2", "n2")
@@ -300,7 +294,6 @@ def test_replacing_a_dead_node_with_itself_is_refused() -> None:
     run_scenario(0, scenario, clients=1)
 
 
-@pytest.mark.slow
 def test_a_waiting_command_learns_the_new_address_of_a_node() -> None:
     async def replace(relocation: Relocation) -> None:
         relocation._operator.nodes["n4"] = "former-address"

@@ -6,18 +6,17 @@ import pytest
 
 from shardkv.cluster.healing.cluster_view import HealPolicy
 from simulator.scenario import RunFailed, ScenarioConfig, play
-from tests.support.seeds import some
+
+pytestmark = pytest.mark.long
 
 DEATHS = ScenarioConfig(seconds=30.0, also=("death",))
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", some(range(1, 9)))
+@pytest.mark.parametrize("seed", range(1, 9))
 def test_cluster_heals_from_node_loss_under_other_faults(seed: int) -> None:
     play(f"deaths/{seed}", DEATHS)
 
 
-@pytest.mark.release
 def test_healing_overlaps_shard_moves_and_controller_failover() -> None:
     """Check that these runs also reach canceled repairs and repairs that race with operators."""
     config = replace(DEATHS, topology="T1", faults=("changes", "members", "controller"))
@@ -39,14 +38,12 @@ def test_healing_overlaps_shard_moves_and_controller_failover() -> None:
         assert visited.get(probe), f"{probe}: never visited"
 
 
-@pytest.mark.release
 def test_same_seed_reproduces_the_run() -> None:
     scenarios = [play("deaths/again", DEATHS)[0].trace_hash for _ in range(2)]
 
     assert scenarios[0] == scenarios[1]
 
 
-@pytest.mark.release
 def test_node_loss_without_healing_breaks_l13(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("simulator.scenario.POLICY", HealPolicy(heal=False))
     config = replace(DEATHS, topology="T1", faults=("crash",))

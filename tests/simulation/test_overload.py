@@ -26,9 +26,8 @@ from simulator.knobs import Knobs
 from simulator.observer import InvariantBroken
 from simulator.overload import Overload
 from simulator.scenario import RunFailed, ScenarioConfig, play
-from tests.support.seeds import some
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 ONE_ENTRY_AT_A_TIME = ScenarioConfig(
     seconds=1.0,
@@ -54,15 +53,12 @@ def _long_overload(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("simulator.overload.RECOVERY_SECONDS", 45.0)
 
 
-@pytest.mark.release
-@pytest.mark.gate
 def test_store_recovers_after_overload() -> None:
     outcome, _ = play("overload", ONE_ENTRY_AT_A_TIME)
 
     assert outcome.probes["overload borne"] == 1
 
 
-@pytest.mark.release
 def test_overload_without_load_shedding_breaks_l10(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -95,7 +91,7 @@ def test_store_unresponsive_before_overload_breaks_l10(
         run(main())
 
 
-@pytest.mark.parametrize("is_fixed", some([True, False]), ids=["as it is", "as it was"])
+@pytest.mark.parametrize("is_fixed", [True, False], ids=["as it is", "as it was"])
 def test_abandoned_requests_stop_opening_sessions(
     is_fixed: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -12,7 +12,7 @@ from shardkv.errors import Unavailable
 from simulator.cluster import SimCluster
 from simulator.spikes.service_rate import SLOW_NODE, Cost, Costs, finite_service_rate
 
-pytestmark = [pytest.mark.release, pytest.mark.patches]
+pytestmark = pytest.mark.long
 
 KEYS = [b"k%d" % number for number in range(200)]
 """Enough keys for every shard."""

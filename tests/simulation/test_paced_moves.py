@@ -38,8 +38,6 @@ from tests.support.paced_moves import (
     until,
 )
 
-pytestmark = pytest.mark.slow
-
 SHARE = MOVE_BUDGET_PERCENT / 100
 BUSY_BYTES_PER_SECOND = 40_000
 CHUNK_BYTES = 4_000
@@ -56,7 +54,6 @@ def expensive_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
 # Shard migrations
 
 
-@pytest.mark.smoke
 def test_an_idle_cluster_never_pauses() -> None:
     async def scenario(world: World) -> None:
         await world.start([OLD, NEW, NEW], nshards=6)
@@ -67,7 +64,6 @@ def test_an_idle_cluster_never_pauses() -> None:
     run_scenario(scenario)
 
 
-@pytest.mark.smoke
 def test_a_source_has_one_budget_for_all_destinations() -> None:
     """The destinations are idle, so each node's groups pull several shards at once."""
 
@@ -83,7 +79,6 @@ def test_a_source_has_one_budget_for_all_destinations() -> None:
     run_scenario(scenario)
 
 
-@pytest.mark.smoke
 def test_a_destination_has_one_budget_for_the_groups_that_it_leads_and_follows(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -111,6 +106,7 @@ def test_a_follower_counts_the_writes_that_it_replicates_as_load() -> None:
     run_scenario(scenario)
 
 
+@pytest.mark.long
 def test_groups_that_swap_shards_on_the_same_nodes_finish(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each node is a source and a destination at once, and has a single pull to give away."""
     monkeypatch.setattr("shardkv.group.server.transfer_throttle.TRANSFERS_MAX", 1)
@@ -127,7 +123,7 @@ def test_groups_that_swap_shards_on_the_same_nodes_finish(monkeypatch: pytest.Mo
     run_scenario(scenario)
 
 
-@pytest.mark.smoke("2")
+@pytest.mark.long_except("2")
 @pytest.mark.parametrize("alive", [ONE, TWO])
 def test_a_dead_source_holds_up_no_other_group(
     monkeypatch: pytest.MonkeyPatch, alive: GroupId
@@ -151,8 +147,6 @@ def test_a_dead_source_holds_up_no_other_group(
     run_scenario(scenario)
 
 
-@pytest.mark.smoke
-@pytest.mark.release
 def test_the_cutover_does_not_wait_for_an_exhausted_budget(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each chunk of rows is followed by the longest possible pause."""
     monkeypatch.setattr("shardkv.group.server.move_budget.BYTE_SECONDS", SHARE / 4_000)
@@ -173,7 +167,6 @@ def test_the_cutover_does_not_wait_for_an_exhausted_budget(monkeypatch: pytest.M
     run_scenario(scenario)
 
 
-@pytest.mark.smoke
 @pytest.mark.parametrize("stays_low", [False, True], ids=["enough space", "low space"])
 def test_a_shard_that_is_frozen_before_its_scan_waits_for_neither_budget_nor_space(
     monkeypatch: pytest.MonkeyPatch, stays_low: bool
@@ -197,7 +190,6 @@ def test_a_shard_that_is_frozen_before_its_scan_waits_for_neither_budget_nor_spa
     run_scenario(scenario)
 
 
-@pytest.mark.smoke
 def test_pacing_does_not_make_a_transfer_restart(monkeypatch: pytest.MonkeyPatch) -> None:
     """At the paced rate, the writes would overflow the change log during every scan."""
     monkeypatch.setattr("shardkv.group.migration.driver.CHANGE_ROWS_MAX", 80)
@@ -217,6 +209,7 @@ def test_pacing_does_not_make_a_transfer_restart(monkeypatch: pytest.MonkeyPatch
     run_scenario(scenario)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("writes", "rows"), [((0, 1), BUSY_GARBAGE_ROWS), ((), GARBAGE_ROWS_MAX)])
 def test_a_busy_node_deletes_a_moved_shard_in_small_batches(
     monkeypatch: pytest.MonkeyPatch, writes: tuple[int, ...], rows: int
@@ -268,6 +261,7 @@ def has_joined(world: World) -> bool:
     return "n4" in [voter.node for voter in world.cluster.voters(ONE)]
 
 
+@pytest.mark.long
 def test_the_snapshot_for_a_moved_replica_is_paced() -> None:
     async def scenario(world: World) -> None:
         await start_replica_move(world, replaces=True)
@@ -278,6 +272,7 @@ def test_the_snapshot_for_a_moved_replica_is_paced() -> None:
     run_scenario(scenario)
 
 
+@pytest.mark.long
 def test_the_snapshot_for_an_additional_replica_is_not_paced() -> None:
     async def scenario(world: World) -> None:
         await start_replica_move(world, replaces=False)
@@ -289,7 +284,6 @@ def test_the_snapshot_for_an_additional_replica_is_not_paced() -> None:
     run_scenario(scenario)
 
 
-@pytest.mark.smoke
 def test_a_replica_move_becomes_a_repair_when_a_voter_dies() -> None:
     async def scenario(world: World) -> None:
         await start_replica_move(world, replaces=True)
@@ -301,7 +295,6 @@ def test_a_replica_move_becomes_a_repair_when_a_voter_dies() -> None:
     run_scenario(scenario)
 
 
-@pytest.mark.smoke
 def test_pacing_does_not_make_a_snapshot_start_over() -> None:
     """At the paced rate, the log that the snapshot retains would exceed its limit."""
 
@@ -323,8 +316,7 @@ def staged(world: World, shard: ShardId) -> list[bytes]:
     return [machine.record(shard).cursor for machine in world.cluster.machines(TWO)]
 
 
-@pytest.mark.smoke("rows-follower")
-@pytest.mark.release
+@pytest.mark.long_except("rows-follower")
 @pytest.mark.parametrize("full", [["n4"], ["n6"], NEW], ids=["leader", "follower", "all"])
 @pytest.mark.parametrize("stage", ["rows", "changes"])
 def test_a_group_stops_pulling_while_any_member_is_low_on_space(
@@ -371,7 +363,6 @@ def test_a_member_that_died_on_a_full_disk_does_not_stop_the_others() -> None:
     run_scenario(scenario)
 
 
-@pytest.mark.smoke("enough", "too little")
 @pytest.mark.parametrize(
     ("free", "continues"),
     [(FREE_BYTES_MIN, True), (FREE_BYTES_MIN - 1, False), (None, False)],
@@ -406,6 +397,7 @@ def test_a_newer_configuration_lets_a_full_group_pull_only_into_a_confirmed_rese
 # Compaction debt
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["snapshot", "shard"])
 def test_an_idle_destination_receives_nothing_more_while_it_waits_for_compaction(
     monkeypatch: pytest.MonkeyPatch, kind: str

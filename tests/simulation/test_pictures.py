@@ -13,13 +13,12 @@ from simulator.links import Links, describe_partition
 from simulator.page.record import Role, recording
 from simulator.picture import findings
 from simulator.scenario import RunFailed, ScenarioConfig, play
-from tests.support.seeds import release_except
 
 SHORT = ScenarioConfig(seconds=3, topology="T0", faults=("partition", "crash"))
 A, B, C = (Address(name) for name in ("n1", "n2", "n3"))
 
 
-@pytest.mark.release
+@pytest.mark.long
 def test_recording_a_report_does_not_change_the_run() -> None:
     plain, _ = play(7, SHORT)
     with recording() as recorder:
@@ -64,7 +63,7 @@ def test_partition_is_reported_once_after_all_links_change() -> None:
     assert links.pop_change(2.0) is None
 
 
-@pytest.mark.release
+@pytest.mark.long
 def test_trace_uses_node_names() -> None:
     lines: list[str] = []
 
@@ -76,10 +75,10 @@ def test_trace_uses_node_names() -> None:
     assert any(line.endswith(" fully connected") for line in lines)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     "bug",
-    release_except(BUGS, *(bug for bug in BUGS if bug.name in ("half", "cut-always"))),
+    BUGS,
     ids=[bug.name for bug in BUGS],
 )
 def test_named_planted_bug_is_detected_and_explained(bug: Bug) -> None:
@@ -106,7 +105,7 @@ def test_a_planted_bug_is_gone_after_its_run() -> None:
     assert vars(LeaderReads)["add"] is before
 
 
-@pytest.mark.release
+@pytest.mark.long
 def test_the_lectures_seed_has_five_nodes_a_partition_and_two_leaders() -> None:
     """If the simulator's random draws have changed, choose another seed.
 

@@ -14,7 +14,6 @@ from raft.types import GroupId
 from simulator.cluster import SimCluster, SimNode
 from simulator.read_leases import LeaseReaders, draw_lease_options
 from simulator.scenario import ScenarioConfig, play
-from tests.support.seeds import some
 
 CONFIG = RaftConfig()
 ELECTED_SECONDS = 0.35
@@ -53,8 +52,7 @@ async def stall(nodes: Iterable[SimNode]) -> None:
         await asyncio.sleep(0.5 + turn / 100)
 
 
-@pytest.mark.smoke("2-5-True")
-@pytest.mark.slow
+@pytest.mark.long_except("2-5-True")
 @pytest.mark.parametrize("leases", [False, True])
 @pytest.mark.parametrize("voters", [3, 5])
 @pytest.mark.parametrize("seed", range(3))
@@ -120,7 +118,6 @@ def test_a_leader_that_only_one_follower_cannot_reach_keeps_its_groups() -> None
     run(main())
 
 
-@pytest.mark.slow
 def test_a_network_outage_shorter_than_a_heartbeat_interval_changes_no_term() -> None:
     async def main() -> None:
         cluster, leader = await started(0)
@@ -154,7 +151,6 @@ def test_a_longer_election_timeout_tolerates_a_longer_network_outage() -> None:
     run(main())
 
 
-@pytest.mark.slow
 def test_only_a_silent_leader_is_probed(monkeypatch: pytest.MonkeyPatch) -> None:
     probed = []
     is_unreachable = SimTransport.is_unreachable
@@ -180,8 +176,8 @@ def test_only_a_silent_leader_is_probed(monkeypatch: pytest.MonkeyPatch) -> None
     run(main())
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", some(range(1, 7)))
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(1, 7))
 def test_every_invariant_holds_under_true_and_false_reports(seed: int) -> None:
     faults = ("crash", "loss", "flapping", "stutter", "read-leases")
 

@@ -30,7 +30,6 @@ from simulator.cluster import SimCluster
 from simulator.observer import NAMED_PROBES, InvariantBroken
 from simulator.scenario import RunFailed, ScenarioConfig, play
 from simulator.workload import WorkloadConfig
-from tests.support.seeds import some
 
 QUORUM_LOSS = ScenarioConfig(seconds=8.0, also=("quorum-loss",))
 GROUP_LOSS = ScenarioConfig(seconds=8.0, also=("group-loss",))
@@ -38,19 +37,19 @@ SEEDS = range(1, 26)
 """Enough seeds for each test to find a run that reaches the state it needs."""
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", some(range(1, 5)))
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(1, 5))
 def test_group_recovers_from_surviving_replica(seed: int) -> None:
     play(f"survivor/{seed}", QUORUM_LOSS)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", some(range(1, 3)))
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(1, 3))
 def test_group_without_survivors_is_abandoned(seed: int) -> None:
     play(f"given up/{seed}", GROUP_LOSS)
 
 
-@pytest.mark.release
+@pytest.mark.long
 @pytest.mark.parametrize("config", [QUORUM_LOSS, GROUP_LOSS], ids=["quorum-loss", "group-loss"])
 def test_runs_reach_their_recovery_probes(config: ScenarioConfig) -> None:
     visited: Counter[str] = Counter()
@@ -62,7 +61,7 @@ def test_runs_reach_their_recovery_probes(config: ScenarioConfig) -> None:
     raise AssertionError(f"never visited: {[probe for probe in probes if not visited[probe]]}")
 
 
-@pytest.mark.release
+@pytest.mark.long
 def test_same_seed_reproduces_the_run() -> None:
     assert not run_seed(100, QUORUM_LOSS).failure, "every twentieth seed runs twice"
 
@@ -92,7 +91,7 @@ def broken_by(config: ScenarioConfig) -> str:
     return ""
 
 
-@pytest.mark.release
+@pytest.mark.long
 def test_plan_that_omits_emptied_shards_breaks_c8(monkeypatch: pytest.MonkeyPatch) -> None:
     forgotten = RecoveryProcedure.predict_lost_shards
 
@@ -178,7 +177,7 @@ def test_shard_reset_while_old_owner_serves_breaks_s1(
         abandon_with_lagging_owner("S1")
 
 
-@pytest.mark.release
+@pytest.mark.long
 def test_version_reuse_after_recovery_breaks_c11(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

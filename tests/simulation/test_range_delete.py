@@ -13,7 +13,6 @@ from shardkv.common.types import Put
 from shardkv.errors import OutcomeUnknown, Unavailable
 from simulator.cluster import SimCluster
 from tests.support.disruptions import disrupt
-from tests.support.seeds import some
 
 PATIENT = 300.0
 
@@ -26,8 +25,8 @@ def small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(range_delete, "KEYS_PER_SECOND", 40)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", some(range(8)))
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(8))
 def test_range_delete_matches_model_under_moves_and_failovers(seed: int) -> None:
     async def main() -> None:
         rng = Random(seed)
@@ -62,7 +61,7 @@ def test_range_delete_matches_model_under_moves_and_failovers(seed: int) -> None
     run(main(), seed=f"range delete {seed}")
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_steps_whose_responses_are_lost_are_counted_once() -> None:
     async def main() -> None:
         cluster = SimCluster(RngStreams("lost responses"), nodes=3, groups=1, nshards=2)
@@ -76,7 +75,6 @@ def test_steps_whose_responses_are_lost_are_counted_once() -> None:
     run(main(), seed="lost responses")
 
 
-@pytest.mark.slow
 def test_a_failure_reports_how_many_keys_were_deleted() -> None:
     async def main() -> None:
         cluster = SimCluster(RngStreams("partway"), nodes=3, groups=1, nshards=1)

@@ -106,14 +106,13 @@ def longest_waits(clients, *, groups=3, seconds=0.5, seed=1, index=None):
     return run(main())
 
 
-@pytest.mark.smoke("put")
-@pytest.mark.slow
+@pytest.mark.long_except("put")
 @pytest.mark.parametrize("write", [put, transfer, delete_prefix, expire], ids=lambda f: f.__name__)
 def test_a_write_passes_a_stream_of_range_readers(write):
     assert max(longest_waits({snapshot: 10, write: 1}).values()) < 2
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_write_passes_a_stream_of_range_checks():
     async def insert_and_delete(kv, number):
         await kv.delete("busy/+")
@@ -121,22 +120,21 @@ def test_a_write_passes_a_stream_of_range_checks():
     assert max(longest_waits({check: 6, insert_and_delete: 1}).values()) < 2
 
 
-@pytest.mark.smoke("query")
-@pytest.mark.slow
+@pytest.mark.long_except("query")
 @pytest.mark.parametrize("read", [query, empty_query], ids=lambda f: f.__name__)
 def test_a_change_of_indexes_passes_a_stream_of_queries(read):
     waits = longest_waits({read: 12, change_indexes: 1}, groups=2, index="queue")
     assert max(waits.values()) < 3
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("groups", [1, 3])
 @pytest.mark.parametrize("write", [put, transfer], ids=lambda f: f.__name__)
 def test_functions_commit_beside_a_stream_of_writes(write, groups):
     assert max(longest_waits({rotate: 4, snapshot: 1, write: 3}, groups=groups).values()) < 2
 
 
-@pytest.mark.release
+@pytest.mark.long
 @pytest.mark.parametrize("groups", [1, 3])
 def test_a_function_of_three_seconds_commits_at_its_second_attempt(groups):
     async def rare_put(kv, number):
@@ -146,7 +144,7 @@ def test_a_function_of_three_seconds_commits_at_its_second_attempt(groups):
     assert longest_waits({slow(3): 1, rare_put: 2}, groups=groups)["slow_function"] < 7
 
 
-@pytest.mark.release
+@pytest.mark.long
 @pytest.mark.parametrize("clients", [{snapshot: 10, put: 1}, {slow(0.1): 1, put: 3}])
 def test_these_loads_starve_without_reservations(clients, monkeypatch):
     monkeypatch.setattr(RangeFairness, "is_relevant", lambda self, command: False)
@@ -155,7 +153,6 @@ def test_these_loads_starve_without_reservations(clients, monkeypatch):
         assert max(longest_waits(clients).values()) < 2
 
 
-@pytest.mark.slow
 def test_other_keys_expire_while_a_range_is_reserved():
     async def main():
         cluster = SimCluster(RngStreams(1), nodes=3, groups=1, nshards=1)
@@ -180,7 +177,7 @@ def test_other_keys_expire_while_a_range_is_reserved():
     run(main())
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("shard", range(4))
 def test_a_commit_ends_its_reservations_in_a_group_that_has_lost_a_shard(shard):
     async def main():

@@ -20,7 +20,6 @@ from simulator.range_model import KeyRange
 from simulator.range_workload import KINDS
 from simulator.scenario import ScenarioConfig, play
 from tests.support.older_nodes import run_as_older
-from tests.support.seeds import release_except
 from tests.support.simulated_ranges import run_ranges
 
 ALL = KeyRange(b"", b"", None)
@@ -152,15 +151,14 @@ def test_calls_fail_without_effect_while_a_node_is_older(groups: int, old: str, 
     run(main())
 
 
-@pytest.mark.slow
-@pytest.mark.patches
-@pytest.mark.parametrize("seed", release_except(range(1, 9), 1))
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(1, 9))
 def test_range_transactions_are_strictly_serializable_while_shards_move(seed: int) -> None:
     assert len(run_ranges(seed)) >= len(KINDS) - 2
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", release_except(range(1, 5), 1))
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(1, 5))
 def test_range_transactions_are_strictly_serializable_under_faults(seed: int) -> None:
     outcome, _ = play(seed, ScenarioConfig(seconds=6, also=("ranges", "changes")))
 

@@ -19,8 +19,6 @@ from tests.support.backup_runs import quiet_cluster
 from tests.support.following import History
 from tests.support.older_nodes import run_as_older
 
-pytestmark = pytest.mark.slow
-
 
 async def book(t) -> None:
     t[f"seat/{len(await t.list('seat/')):03}"] = ""
@@ -36,6 +34,7 @@ CALLS = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("groups", [1, 2])
 @pytest.mark.parametrize(
     ("older", "level"), [("n1", TICKET_FORMAT - 1), ("n2", TICKET_FORMAT - 1), ("n3", 2)]
@@ -115,6 +114,7 @@ def test_a_backup_with_range_locks_restores_without_them() -> None:
     run(main(), seed="locked")
 
 
+@pytest.mark.long
 def test_every_point_of_a_history_replays_range_transactions(tmp_path: Path) -> None:
     async def main() -> None:
         async with quiet_cluster("history", nodes=1, groups=2) as scene:

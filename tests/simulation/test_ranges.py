@@ -15,7 +15,6 @@ from shardkv.errors import InvalidArgument
 from shardkv.group.server import listing, page_merges
 from shardkv.protocol.files import HIDDEN, HIDDEN_END
 from shardkv.store.async_store import AsyncStore
-from tests.support.seeds import some
 from tests.support.weaker_reads import World, run_scenario
 
 PIECES = (b"a", b"b", b"/", b"/", b"//", b"\0", b"\xff", b"\xff\xff", b"{t}", b"0")
@@ -101,8 +100,8 @@ def small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(scan, "rows_wanted", lambda *_: 11)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", some(range(3)))
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(3))
 def test_ranges_match_the_model(seed: int) -> None:
     async def scenario(world: World) -> None:
         rng = Random(seed)
@@ -113,9 +112,9 @@ def test_ranges_match_the_model(seed: int) -> None:
     run_scenario(scenario, groups=2)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.usefixtures("small_steps")
-@pytest.mark.parametrize("seed", some(range(6)))
+@pytest.mark.parametrize("seed", range(6))
 def test_ranges_match_the_model_while_shards_move_and_leaders_crash(seed: int) -> None:
     async def scenario(world: World) -> None:
         rng, faults = Random(seed), Random(seed + 100)
@@ -162,7 +161,6 @@ def test_invalid_arguments_and_foreign_tokens_are_rejected() -> None:
     run_scenario(scenario)
 
 
-@pytest.mark.slow
 def test_expired_keys_disappear_from_ranges_and_counts() -> None:
     async def scenario(world: World) -> None:
         clerk = world.clerk

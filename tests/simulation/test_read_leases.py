@@ -18,7 +18,6 @@ from simulator import read_leases
 from simulator.cluster import SimCluster
 from simulator.read_leases import READ_LEASES
 from simulator.scenario import RunFailed, ScenarioConfig, play
-from tests.support.seeds import some
 
 SHORT = ScenarioConfig(
     seconds=3.0, nodes=3, groups=1, faults=("transfer", "pause", "kill"), also=(READ_LEASES,)
@@ -54,8 +53,7 @@ READS: dict[str, tuple[Callable[[AsyncStore], Awaitable[object]], int]] = {
 }
 
 
-@pytest.mark.smoke("snapshot", "locked_snapshot", "file_gc")
-@pytest.mark.slow
+@pytest.mark.long_except("snapshot", "locked_snapshot", "file_gc")
 @pytest.mark.parametrize("name", READS)
 def test_only_a_single_get_relies_on_the_lease(name: str) -> None:
     async def main() -> None:
@@ -106,7 +104,6 @@ REVIEWED_READS = {
 """The number of lines in each file that match `MAY_USE_LEASE`."""
 
 
-@pytest.mark.slow
 def test_only_reviewed_code_sends_a_get_that_may_use_the_lease() -> None:
     root, found = Path(shardkv.__file__).parent, {}
     for file in root.rglob("*.py"):
@@ -123,8 +120,8 @@ def test_only_reviewed_code_sends_a_get_that_may_use_the_lease() -> None:
     assert not new, f"use `_internals.read_row` unless the read serves a user's get: {new}"
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", some(range(1, 7)))
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(1, 7))
 def test_invariants_hold_with_leases_under_faults(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -135,7 +132,7 @@ def test_invariants_hold_with_leases_under_faults(
     assert outcome.probes["read confirmed by a lease"] > 0
 
 
-@pytest.mark.release
+@pytest.mark.long
 def test_invariants_hold_when_only_some_nodes_use_leases(monkeypatch: pytest.MonkeyPatch) -> None:
     """In a single run, every leader may happen to have leases disabled."""
     monkeypatch.setattr(read_leases, "ENABLED_RATE", 0.6)
@@ -145,7 +142,7 @@ def test_invariants_hold_when_only_some_nodes_use_leases(monkeypatch: pytest.Mon
     assert any(outcome.probes["read confirmed by a lease"] for outcome in outcomes)
 
 
-@pytest.mark.release
+@pytest.mark.long
 def test_simulator_detects_followers_that_ignore_their_hold(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -163,8 +160,8 @@ def test_simulator_detects_followers_that_ignore_their_hold(
             play(seed, config)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", some(range(1, 4)))
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(1, 4))
 def test_invariants_hold_with_the_startup_hold_of_nodes_that_use_no_leases(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -19,8 +19,6 @@ from simulator.cluster import SimCluster
 from tests.support.events import Recorders
 from tests.support.healing_cluster import all_known, controller, until, voters
 
-pytestmark = pytest.mark.slow
-
 FIRST, SECOND = GroupId(1), GroupId(2)
 OLD = ["n1", "n2", "n3"]
 APART = {CONTROLLER: OLD, FIRST: OLD, SECOND: ["n4"]}
@@ -80,6 +78,7 @@ def count(logs: Recorders, kind: str, pattern: str) -> set[int]:
     }
 
 
+@pytest.mark.long
 def test_join_decision_and_migration_are_recorded_once_despite_restarts() -> None:
     async def scenario(world: World) -> None:
         logs = world.logs
@@ -111,6 +110,7 @@ def test_join_decision_and_migration_are_recorded_once_despite_restarts() -> Non
     run_scenario(scenario, {CONTROLLER: OLD, FIRST: OLD}, POLICY, nodes=3)
 
 
+@pytest.mark.long
 def test_node_that_was_down_learns_of_a_repair_and_a_join_with_their_times() -> None:
     async def scenario(world: World) -> None:
         logs = world.logs
@@ -136,6 +136,7 @@ def test_node_that_was_down_learns_of_a_repair_and_a_join_with_their_times() -> 
     run_scenario(scenario, {CONTROLLER: OLD, FIRST: OLD}, POLICY, nodes=3)
 
 
+@pytest.mark.long
 def test_node_that_is_removed_and_registers_again_joins_twice() -> None:
     async def scenario(world: World) -> None:
         await world.logs.kill("n4")
@@ -168,6 +169,7 @@ def test_node_records_elections_in_groups_of_which_it_has_no_replica() -> None:
     run_scenario(scenario, APART, NO_HEALING, nodes=4)
 
 
+@pytest.mark.long
 def test_stalled_migration_is_reported_once_and_its_duration_survives_a_failover() -> None:
     async def scenario(world: World) -> None:
         logs = world.logs
@@ -195,6 +197,7 @@ def test_stalled_migration_is_reported_once_and_its_duration_survives_a_failover
     run_scenario(scenario, APART, NO_HEALING, nodes=4)
 
 
+@pytest.mark.long
 def test_configurations_in_quick_succession_get_one_summary_each() -> None:
     async def scenario(world: World) -> None:
         await world.admin.join([world.cluster.joining(SECOND)])

@@ -36,13 +36,11 @@ from tests.support.recovery_cluster import (
     disable_raft_invariants,
     run_scenario,
 )
-from tests.support.seeds import some
 
 __all__ = ["disable_raft_invariants"]  # An autouse fixture.
 
-pytestmark = pytest.mark.slow
 
-
+@pytest.mark.long
 @pytest.mark.parametrize("seed", SEEDS)
 def test_recovery_from_surviving_leader_loses_nothing(seed: int) -> None:
     """Two replicas are permanently lost under load, while shards move to a third group.
@@ -94,7 +92,7 @@ def test_recovery_from_surviving_leader_loses_nothing(seed: int) -> None:
     run_scenario(main(), name)
 
 
-@pytest.mark.release
+@pytest.mark.long
 @pytest.mark.parametrize("seed", SEEDS)
 def test_recovery_from_surviving_follower_keeps_a_prefix(seed: int) -> None:
     """Writes acknowledged well before the loss survive, in order and exactly once.
@@ -152,7 +150,7 @@ def test_recovery_from_surviving_follower_keeps_a_prefix(seed: int) -> None:
     run_scenario(main(), name)
 
 
-@pytest.mark.release
+@pytest.mark.long
 @pytest.mark.parametrize("under_way", [0.0, 0.01, 0.02, 0.04, 0.3])
 def test_recovery_from_follower_that_missed_shard_moves_converges(under_way: float) -> None:
     """The survivor was partitioned while shards left, arrived and, in one case, were migrating.
@@ -205,7 +203,7 @@ def test_recovery_from_follower_that_missed_shard_moves_converges(under_way: flo
     run_scenario(main(), name)
 
 
-@pytest.mark.release
+@pytest.mark.long
 def test_plan_lists_exactly_the_shards_that_are_emptied() -> None:
     """The shards that are emptied must be exactly those that the plan lists.
 
@@ -256,6 +254,7 @@ def test_plan_lists_exactly_the_shards_that_are_emptied() -> None:
     assert emptied, "at least one run must empty a shard to test anything"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", SEEDS)
 def test_concurrent_recoveries_create_one_new_group(seed: int) -> None:
     """The controller's log orders the recoveries, so the GID refers to a single new group.
@@ -298,6 +297,7 @@ def test_concurrent_recoveries_create_one_new_group(seed: int) -> None:
     run_scenario(main(), f"two operators/{seed}")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("at", ["the controller's word", "the birth"])
 def test_interrupted_apply_is_finished_by_a_rerun(at: str) -> None:
     async def main() -> None:
@@ -336,7 +336,8 @@ def test_interrupted_apply_is_finished_by_a_rerun(at: str) -> None:
     run_scenario(main(), f"half way/{at}")
 
 
-@pytest.mark.parametrize("seed", some(range(1, 7)))
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(1, 7))
 def test_abandoning_lost_group_unblocks_shard_moves(seed: int) -> None:
     """All replicas of a group are lost while shards migrate to and from it.
 
@@ -389,7 +390,7 @@ def test_abandoning_lost_group_unblocks_shard_moves(seed: int) -> None:
     run_scenario(main(), name)
 
 
-@pytest.mark.release
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(1, 7))
 def test_two_lost_groups_are_abandoned_in_sequence(seed: int) -> None:
     """The same nodes hosted both groups, and shards were migrating between, to and from them.
@@ -444,7 +445,7 @@ def test_two_lost_groups_are_abandoned_in_sequence(seed: int) -> None:
     run_scenario(main(), name)
 
 
-@pytest.mark.release
+@pytest.mark.long
 @pytest.mark.parametrize("seed", SEEDS)
 def test_recovered_controller_learns_missed_configurations(
     seed: int,
@@ -495,7 +496,7 @@ def test_recovered_controller_learns_missed_configurations(
     run_scenario(main(), name)
 
 
-@pytest.mark.smoke("at once")
+@pytest.mark.long_except("at once")
 @pytest.mark.parametrize("cut_off", [False, True], ids=["at once", "by a second apply"])
 def test_removed_user_stays_removed_after_controller_recovery(cut_off: bool) -> None:
     """Only a node of another group has received the latest user table."""
@@ -542,7 +543,7 @@ def test_removed_user_stays_removed_after_controller_recovery(cut_off: bool) -> 
     run_scenario(main(), name)
 
 
-@pytest.mark.release
+@pytest.mark.long
 @pytest.mark.parametrize("missed", [True, False], ids=["a configuration", "nothing"])
 def test_rerun_finishes_catch_up_of_recreated_controller(
     missed: bool,
@@ -594,7 +595,7 @@ def test_rerun_finishes_catch_up_of_recreated_controller(
     run_scenario(main(), name)
 
 
-@pytest.mark.release
+@pytest.mark.long
 @pytest.mark.parametrize("seed", SEEDS)
 def test_returning_old_controller_replicas_stop_serving(seed: int) -> None:
     """The two lost replicas return with their disks, and are a majority of the old controller.
@@ -639,7 +640,7 @@ def test_returning_old_controller_replicas_stop_serving(seed: int) -> None:
     run_scenario(main(), name)
 
 
-@pytest.mark.release
+@pytest.mark.long
 @pytest.mark.parametrize("gid", [GroupId(0), G1], ids=["the controller", "a group of the store"])
 def test_recovery_from_superseded_replicas_needs_explicit_flag(gid: GroupId) -> None:
     """A group is recovered from its survivor and acknowledges writes, and the old replicas return.

@@ -13,7 +13,7 @@ from tests.support.recovery_cluster import G1, G2, World, disable_raft_invariant
 __all__ = ["disable_raft_invariants"]  # Recovery loses committed entries, which they forbid.
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_recovered_controller_learns_missed_node_states() -> None:
     name = "recovered node states"
 
@@ -42,7 +42,6 @@ def test_recovered_controller_learns_missed_node_states() -> None:
     run_scenario(main(), name)
 
 
-@pytest.mark.slow
 def test_a_survivor_at_the_address_of_a_dead_node_is_counted_once() -> None:
     name = "reused address"
 

@@ -11,8 +11,9 @@ from shardctrler.settings import replication_factors_in
 from shardkv.cluster.recovery.recover_group import RecoveryRefused
 from tests.support.recovery_cluster import G1, G2, World, run_scenario
 
+pytestmark = pytest.mark.long
 
-@pytest.mark.release
+
 def test_replication_factor_record_does_not_skip_controller_catch_up() -> None:
     """The recovery is interrupted after the controller is re-created.
 

@@ -21,6 +21,8 @@ from tests.support.recovery_cluster import (
     run_scenario,
 )
 
+pytestmark = pytest.mark.long
+
 __all__ = ["disable_raft_invariants"]  # a fixture
 SETTLED_SECONDS = 15.0
 
@@ -42,7 +44,6 @@ async def balances(clerk: AsyncStore, transfers: BankWorkload) -> list[int]:
     return [int(row.value or b"0") for row in rows.values()]
 
 
-@pytest.mark.release
 @pytest.mark.parametrize("lost", [G1, G2])
 @pytest.mark.parametrize("seed", SEEDS)
 def test_transactions_are_resolved_after_quorum_loss_recovery(seed: int, lost: GroupId) -> None:

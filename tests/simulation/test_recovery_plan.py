@@ -18,13 +18,14 @@ from shardkv.cluster.recovery.lost_shards import ForgottenShard, ShardOutcomes
 from shardkv.cluster.recovery.survivors import Survivors
 from simulator.cluster import SimCluster
 
+pytestmark = pytest.mark.long
+
 LOST, B, C = GroupId(1), GroupId(2), GroupId(3)
 PLACEMENT = {CONTROLLER: ["n4"], LOST: ["n1", "n2", "n3"], B: ["n4"], C: ["n5"]}
 MOVE_SECONDS = 2.0
 """Long enough for a migration to finish despite the partitioned follower."""
 
 
-@pytest.mark.slow
 def test_the_plan_lists_the_shards_that_arrived_in_missed_configurations_and_stayed() -> None:
     async def main() -> None:
         # Only nodes with a healing policy serve the status that the plan requests.

@@ -17,6 +17,8 @@ from simulator.cluster import SimCluster
 from tests.support.growing_cluster import FIRST, OLD, POLICY, SECOND
 from tests.support.healing_cluster import all_known, until, voters
 
+pytestmark = pytest.mark.long
+
 Scenario = Callable[[SimCluster, Callable[[], Awaitable[Relocation]]], Awaitable[None]]
 
 
@@ -70,7 +72,6 @@ def zones_of(cluster: SimCluster) -> set[str]:
     }
 
 
-@pytest.mark.slow
 def test_returning_zone_gets_its_replicas_back() -> None:
     async def scenario(cluster: SimCluster, operator: Callable[[], Awaitable[Relocation]]) -> None:
         cluster.nodes["n3"].kill()
@@ -86,7 +87,6 @@ def test_returning_zone_gets_its_replicas_back() -> None:
     )  # no new groups
 
 
-@pytest.mark.slow
 def test_a_replica_that_an_operator_moved_is_not_moved_back_at_once() -> None:
     async def scenario(cluster: SimCluster, operator: Callable[[], Awaitable[Relocation]]) -> None:
         await asyncio.sleep(2)  # let the healer record the node's zone
@@ -101,7 +101,6 @@ def test_a_replica_that_an_operator_moved_is_not_moved_back_at_once() -> None:
     run_scenario(scenario, "abca", replace(POLICY, manual_transfer_seconds=20.0))
 
 
-@pytest.mark.slow
 def test_operator_leader_placement_overrides_colocation() -> None:
     """The controller's leader must stay too, because a new healer would not know of the moves."""
 

@@ -20,7 +20,6 @@ from tests.support.healing_cluster import (
     voters,
 )
 from tests.support.replica_moves import Operators
-from tests.support.seeds import some
 
 G1 = GroupId(1)
 GROWN = 20.0
@@ -37,8 +36,8 @@ async def set_factor(admin: ControllerClient, every: int, **own: int) -> None:
     await admin.set_replication_factor(lambda _: ReplicationFactors(every, by_gid))
 
 
-@pytest.mark.release
-@pytest.mark.parametrize("seed", some(range(3)))
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(3))
 def test_single_node_cluster_grows_to_replication_factor(seed: int) -> None:
     """The cluster grows under load, and then survives the loss of any node with no data loss."""
 
@@ -64,7 +63,6 @@ def test_single_node_cluster_grows_to_replication_factor(seed: int) -> None:
     run_scenario(scenario, f"grows/{seed}", nodes=1, replicas=1, groups=2)
 
 
-@pytest.mark.slow
 def test_no_replicas_are_added_without_a_replication_factor() -> None:
     async def scenario(cluster: SimCluster, clerk: AsyncStore, admin: ControllerClient) -> None:
         for _ in range(3):
@@ -86,7 +84,7 @@ def test_per_group_replication_factor_overrides_default() -> None:
     run_scenario(scenario, "own", nodes=1, replicas=1, groups=2)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_new_node_that_dies_during_catch_up_is_replaced() -> None:
     async def scenario(cluster: SimCluster, clerk: AsyncStore, admin: ControllerClient) -> None:
         for at in range(200):
@@ -106,7 +104,7 @@ def test_new_node_that_dies_during_catch_up_is_replaced() -> None:
     run_scenario(scenario, "dies", nodes=1, replicas=1, groups=1)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_manual_member_change_updates_replication_factor() -> None:
     async def scenario(cluster: SimCluster, clerk: AsyncStore, admin: ControllerClient) -> None:
         await set_factor(admin, 3)

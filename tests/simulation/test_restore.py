@@ -24,7 +24,6 @@ from simulator import restores
 from simulator.cluster import SimCluster
 from simulator.restores import restore_backup
 from tests.support.http import SimFront
-from tests.support.seeds import some
 
 NSHARDS = 4
 KEYS = [b"key %d" % number for number in range(12)]
@@ -83,7 +82,7 @@ async def move(cluster: SimCluster, controller: ControllerClient, shard: ShardId
             await asyncio.sleep(0.02)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_values_and_versions_are_restored_and_new_versions_are_higher() -> None:
     async def main() -> None:
         old = await started("values")
@@ -106,7 +105,7 @@ def test_values_and_versions_are_restored_and_new_versions_are_higher() -> None:
     run(main())
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_restored_key_expires_after_the_rest_of_its_ttl() -> None:
     async def main() -> None:
         old = await started("ttl")
@@ -127,7 +126,6 @@ def test_a_restored_key_expires_after_the_rest_of_its_ttl() -> None:
     run(main())
 
 
-@pytest.mark.slow
 def test_a_file_is_restored() -> None:
     content = Random(1).randbytes(600_000)
 
@@ -148,7 +146,6 @@ def test_a_file_is_restored() -> None:
     run(main())
 
 
-@pytest.mark.slow
 def test_an_idempotency_key_in_the_backup_still_deduplicates() -> None:
     async def main() -> None:
         old = await started("idempotency")
@@ -164,7 +161,6 @@ def test_an_idempotency_key_in_the_backup_still_deduplicates() -> None:
     run(main())
 
 
-@pytest.mark.slow
 def test_a_cluster_with_an_http_front_and_a_stopped_node_is_restored(tmp_path: Path) -> None:
     async def main() -> None:
         old = await started("front")
@@ -181,8 +177,8 @@ def test_a_cluster_with_an_http_front_and_a_stopped_node_is_restored(tmp_path: P
     run(main())
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", some(range(4)))
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(4))
 def test_a_restored_cluster_survives_failovers_shard_moves_and_another_restore(seed: int) -> None:
     async def main() -> None:
         rng = Random(seed)

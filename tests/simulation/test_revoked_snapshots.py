@@ -67,7 +67,6 @@ def test_backup_fails_with_the_reason_and_can_be_repeated(revocations, error, is
     run_scenario(scenario, "backup", nodes=3, groups=1, nshards=4)
 
 
-@pytest.mark.slow
 def test_comparison_and_scrub_give_no_verdict(revocations):
     async def scenario(cluster, clerk, admin):
         scrubbers = start_scrubbers(cluster, round_seconds=4.0)
@@ -86,7 +85,6 @@ def test_comparison_and_scrub_give_no_verdict(revocations):
     run_scenario(scenario, "verify", nodes=3, groups=1, nshards=4)
 
 
-@pytest.mark.slow
 def test_snapshot_transfer_starts_over_while_the_leader_keeps_serving(revocations, caplog):
     async def scenario(cluster, clerk, admin):
         leader = cluster.leader(ONE)

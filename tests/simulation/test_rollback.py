@@ -13,7 +13,6 @@ from shardkv.client.engine.deliveries import Delivery
 from shardkv.common.limits import SESSION_WINDOW
 from simulator.cluster import SimCluster
 from simulator.scenario import RunFailed, ScenarioConfig, play
-from tests.support.seeds import some
 
 CALM = ScenarioConfig(seconds=1.0, faults=("rollback",))
 
@@ -25,13 +24,12 @@ def test_old_and_new_clients_stay_apart_after_a_rollback():
     assert outcome.acknowledged and not outcome.unknown
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", some(range(1, 9)))
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(1, 9))
 def test_rollback_among_other_faults(seed):
     play(seed, ScenarioConfig(seconds=4.0, also=("rollback",)))
 
 
-@pytest.mark.slow
 def test_clients_that_number_from_one_get_each_others_results(monkeypatch):
     monkeypatch.setattr("shardkv.client.engine.operations.draw_first_seq", lambda rng: 1)
 
@@ -40,7 +38,6 @@ def test_clients_that_number_from_one_get_each_others_results(monkeypatch):
             play(seed, CALM)
 
 
-@pytest.mark.slow
 def test_operators_who_share_a_controller_session_both_succeed():
     async def main():
         cluster = SimCluster(RngStreams(1), nodes=3, groups=2)

@@ -28,8 +28,6 @@ from tests.support.healing_cluster import (
     voters,
 )
 
-pytestmark = pytest.mark.slow
-
 ONE = GroupId(1)
 GROUPS = (CONTROLLER, ONE)
 
@@ -69,6 +67,7 @@ def is_repaired(cluster: SimCluster) -> bool:
     )
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("nodes", "victims"), [(3, 1), (5, 2)])
 def test_rolled_back_minority_is_re_created_in_place(nodes: int, victims: int) -> None:
     async def scenario(cluster: SimCluster, clerk: AsyncStore, admin: ControllerClient) -> None:
@@ -82,6 +81,7 @@ def test_rolled_back_minority_is_re_created_in_place(nodes: int, victims: int) -
     run_scenario(scenario, "rollback", nodes=nodes, placement=placement)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seconds", [0, 0.1, 1, 2, 3, 5, 7, 8, 9, 10])
 @pytest.mark.parametrize("crashing", ["victim", "leader"])
 def test_repair_survives_a_crash(crashing: str, seconds: float) -> None:
@@ -98,7 +98,6 @@ def test_repair_survives_a_crash(crashing: str, seconds: float) -> None:
     run_scenario(scenario, f"{crashing}/{seconds}", nodes=3, groups=1)
 
 
-@pytest.mark.smoke
 def test_fenced_replica_neither_votes_nor_is_deleted_without_a_quorum_of_others() -> None:
     async def scenario(cluster: SimCluster, clerk: AsyncStore, admin: ControllerClient) -> None:
         victim, leader = followers(cluster)[0], healing_cluster.controller(cluster)
@@ -131,6 +130,7 @@ def test_operator_replaces_the_replica_if_healing_is_off(monkeypatch: pytest.Mon
     run_scenario(scenario, "healing off", nodes=3, groups=1)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("leader_survives", [True, False])
 def test_rolled_back_majority_is_kept_for_a_recovery(leader_survives: bool) -> None:
     async def scenario(cluster: SimCluster, clerk: AsyncStore, admin: ControllerClient) -> None:

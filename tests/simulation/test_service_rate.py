@@ -14,8 +14,6 @@ from shardkv.store.async_store import AsyncStore
 from simulator.cluster import SimCluster
 from simulator.spikes.service_rate import SLOW_NODE, finite_service_rate
 
-pytestmark = [pytest.mark.slow, pytest.mark.patches]
-
 DECODE, RUN, APPLY, READ = SLOW_NODE.decode, SLOW_NODE.run, SLOW_NODE.apply, SLOW_NODE.read
 
 

@@ -46,9 +46,9 @@ def session_counts(cluster: SimCluster) -> list[int]:
     ]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("is_concurrent", [False, True])
-@pytest.mark.parametrize("seed", some(range(6)))
+@pytest.mark.parametrize("seed", range(6))
 def test_a_client_has_one_session_in_each_shard(seed: int, is_concurrent: bool) -> None:
     async def main() -> None:
         cluster = SimCluster(RngStreams(f"sessions/{seed}"), nodes=3, groups=2, nshards=4)
@@ -66,7 +66,6 @@ def test_a_client_has_one_session_in_each_shard(seed: int, is_concurrent: bool) 
     run(main())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", some(range(12)))
 def test_mixed_writes_in_one_session_are_applied_once_on_a_lossy_network(seed: int) -> None:
     async def main() -> None:
@@ -92,7 +91,7 @@ def test_mixed_writes_in_one_session_are_applied_once_on_a_lossy_network(seed: i
     run(main())
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_blocked_writes_of_one_kind_neither_delay_others_nor_use_up_sessions() -> None:
     async def refuse(_: bytes) -> bytes:
         raise Refused("UNAVAILABLE", "the node is starting")

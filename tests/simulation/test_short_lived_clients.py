@@ -79,7 +79,7 @@ def test_abandoned_sessions_never_fill_a_shard_and_a_late_retry_is_not_applied_a
     simulate(scenario)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_new_leader_frees_a_full_shard_within_a_clients_timeout():
     async def scenario(cluster, kv):
         for _ in range(SESSIONS_MAX // 256):

@@ -21,7 +21,7 @@ from tests.support.healing_cluster import (
     until,
 )
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 FAST = 0.003
 HANDOVER_SECONDS = 10.0
@@ -258,7 +258,6 @@ def test_a_hung_leader_with_healthy_followers_hands_over_after_two_election_time
     run(scenario)
 
 
-@pytest.mark.patches
 def test_failing_transfers_block_writes_for_only_a_part_of_the_time() -> None:
     async def scenario(cluster, n1, *_) -> None:
         replica = n1.host.replicas[1]

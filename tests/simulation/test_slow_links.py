@@ -19,8 +19,6 @@ from shardkv.store.async_store import AsyncStore
 from simulator.cluster import SimCluster
 from tests.support.simulated_transactions import unlocked
 
-pytestmark = pytest.mark.slow
-
 PATIENT = 120.0
 VALUE = bytes(900_000)
 Scenario = Callable[[SimCluster, AsyncStore, AsyncStore], Awaitable[None]]
@@ -57,7 +55,7 @@ def lopsided(large_shard: int, count: int) -> list[Put]:
     return [Put(key_in(1 - large_shard, "small"), "v"), *large]
 
 
-@pytest.mark.smoke("two commands-1")
+@pytest.mark.long_except("two commands-1")
 @pytest.mark.parametrize("large_shard", [0, 1])
 @pytest.mark.parametrize("count", [9, 30], ids=["two commands", "pieces"])
 def test_participant_stays_prepared_during_slow_send_to_another(
@@ -74,6 +72,7 @@ def test_participant_stays_prepared_during_slow_send_to_another(
     simulate(scenario, 200_000)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("end", ["crash", "cancel", "timeout"])
 def test_locks_are_released_soon_after_a_slow_client_stops(end: str) -> None:
     async def scenario(cluster: SimCluster, slow: AsyncStore, fast: AsyncStore) -> None:
@@ -101,7 +100,6 @@ def test_locks_are_released_soon_after_a_slow_client_stops(end: str) -> None:
     simulate(scenario, 250_000)
 
 
-@pytest.mark.smoke
 def test_client_stuck_on_one_group_releases_locks_in_the_other() -> None:
     async def scenario(cluster: SimCluster, slow: AsyncStore, fast: AsyncStore) -> None:
         writes, loop = lopsided(1, 1), asyncio.get_running_loop()
@@ -122,7 +120,6 @@ def test_client_stuck_on_one_group_releases_locks_in_the_other() -> None:
     simulate(scenario, 10_000_000)
 
 
-@pytest.mark.smoke
 def test_a_keepalive_requires_a_key_to_be_both_absent_and_present() -> None:
     transaction = TransactionId(ShardId(2), SessionId(1), 1)
     put = BatchWrite(Op.PUT, b"key", b"value")
@@ -168,6 +165,7 @@ READS: dict[str, Callable[[AsyncStore], Awaitable[bytes | None]]] = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("read", READS)
 def test_a_large_value_can_be_read(read: str) -> None:
     async def scenario(_: SimCluster, slow: AsyncStore, fast: AsyncStore) -> None:

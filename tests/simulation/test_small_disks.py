@@ -23,7 +23,7 @@ from shardkv.store.async_store import AsyncStore
 from simulator.cluster import SimCluster
 from simulator.node import SimNode
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 CONTROLLER, ONE, TWO = map(GroupId, range(3))
 OLD, NEW = ["n1", "n2", "n3"], ["n4", "n5", "n6"]

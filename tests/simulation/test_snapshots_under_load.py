@@ -19,7 +19,7 @@ from shardkv.store.async_store import AsyncStore
 from simulator.cluster import SimCluster
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_snapshot_retries_if_key_changes_before_validation(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -55,8 +55,6 @@ def test_snapshot_retries_if_key_changes_before_validation(
     run(main(), seed=1)
 
 
-@pytest.mark.smoke("the keys are locked")
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("lost_max", "kind", "call"),
     [
@@ -94,7 +92,7 @@ def test_snapshot_retries_if_validation_outcome_is_unknown(
     run(main(), seed=1)
 
 
-@pytest.mark.release
+@pytest.mark.long
 @pytest.mark.parametrize("shards", [(0, 3), (3, 3)], ids=["two groups", "one shard"])
 def test_hot_key_does_not_starve_snapshot_read(
     shards: Sequence[int], monkeypatch: pytest.MonkeyPatch

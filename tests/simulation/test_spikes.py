@@ -16,8 +16,6 @@ from simulator.spikes.loads import LOADS
 from simulator.spikes.report import Report
 from simulator.spikes.run import SPIKE_SECONDS, SpikeRun, play
 
-pytestmark = [pytest.mark.slow, pytest.mark.patches]
-
 SHORT = [
     ("puts", 6, 1),
     ("large", 6, 1),
@@ -26,12 +24,13 @@ SHORT = [
     ("transaction-faults", 3, 1),
 ]
 FULL = [
-    pytest.param(name, SPIKE_SECONDS, seed, marks=pytest.mark.release)
+    pytest.param(name, SPIKE_SECONDS, seed, marks=pytest.mark.long)
     for seed in (1, 2)
     for name in LOADS
 ]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("name", "seconds", "seed"), SHORT + FULL)
 def test_cluster_meets_its_targets_during_a_spike(name: str, seconds: float, seed: int) -> None:
     print(f"replay: python -m simulator.spikes {name} --seconds {seconds:g} --seed {seed}")
@@ -43,9 +42,8 @@ def test_cluster_meets_its_targets_during_a_spike(name: str, seconds: float, see
         assert report.crashes and report.moves and report.goodput
 
 
-@pytest.mark.parametrize(
-    "seed", [12, *[pytest.param(seed, marks=pytest.mark.release) for seed in range(13, 36)]]
-)
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(12, 36))
 def test_a_burst_causes_no_election(seed: int) -> None:
     print(f"replay: python -m simulator.spikes burst --seed {seed}")
 
@@ -67,6 +65,7 @@ def short_phases(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(run, "CAPACITY_SECONDS", 0.5)
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("short_phases")
 def test_half_of_the_capacity_is_served_completely_and_reproducibly() -> None:
     report = play(1, LOADS["puts"], 1, factor=0.5)
@@ -78,6 +77,7 @@ def test_half_of_the_capacity_is_served_completely_and_reproducibly() -> None:
     assert play(1, LOADS["puts"], 1, factor=0.5) == report
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("short_phases")
 def test_nodes_that_stay_busy_miss_the_targets(monkeypatch: pytest.MonkeyPatch) -> None:
     measure = SpikeRun._measure_capacity
@@ -95,6 +95,7 @@ def test_nodes_that_stay_busy_miss_the_targets(monkeypatch: pytest.MonkeyPatch) 
     assert missed(report) == ["O1", "O2", "O3", "O4", "O5", "O6", "O7"]
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("short_phases")
 @pytest.mark.parametrize(("name", "method"), [("large", "put"), ("cross-group", "txn")])
 def test_an_applied_write_that_is_reported_as_rejected_is_found(

@@ -18,7 +18,7 @@ from shardkv.store.async_store import AsyncStore
 from simulator.cluster import SimCluster
 from tests.support.paced_moves import report_free_bytes
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 CONTROLLER, ONE, TWO, THREE = (GroupId(gid) for gid in range(4))
 NODES = [f"n{number}" for number in range(1, 10)]
@@ -70,8 +70,6 @@ def fill_disks(cluster: SimCluster, nodes: list[str]) -> None:
         cluster.nodes[node].disk_space.has_disk_space = False
 
 
-@pytest.mark.release
-@pytest.mark.gate
 def test_source_serves_shard_while_target_disk_is_full(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -111,7 +109,6 @@ def test_source_serves_shard_while_target_disk_is_full(
     run(main(), seed="room")
 
 
-@pytest.mark.release
 def test_shards_can_move_off_a_group_with_full_disks() -> None:
     """A group applies the next configuration only after finishing the previous one's moves."""
 
@@ -188,7 +185,6 @@ def slow_copies(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(transfer_throttle, "TRANSFER_BYTES_PER_SECOND", 20_000.0)
 
 
-@pytest.mark.release
 @pytest.mark.usefixtures("slow_copies")
 def test_shard_queued_for_transfer_is_served(monkeypatch: pytest.MonkeyPatch) -> None:
     """This holds under any write volume, while the target is up but busy with other shards."""
@@ -209,7 +205,6 @@ def test_shard_queued_for_transfer_is_served(monkeypatch: pytest.MonkeyPatch) ->
     run(main(), seed="queue")
 
 
-@pytest.mark.release
 @pytest.mark.usefixtures("slow_copies")
 def test_new_client_finds_shard_whose_target_is_busy() -> None:
     """Two configurations later, both the owner and the previous owner are the busy group."""

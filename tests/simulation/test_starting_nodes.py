@@ -1,7 +1,5 @@
 """Tests for a node's responses before its replicas have started."""
 
-import pytest
-
 from labrpc.sim.chance import RngStreams
 from labrpc.sim.loop import run
 from shardkv.access.rpc_table import DEFERRED_AT_STARTUP
@@ -10,7 +8,6 @@ from shardkv.upgrade.previous_release.aliases import with_aliases
 from simulator.cluster import SimCluster
 
 
-@pytest.mark.slow
 def test_startup_defers_every_rpc_method_that_the_node_serves() -> None:
     """Otherwise a starting node would look like an older version, and would block new commands."""
 

@@ -41,7 +41,7 @@ def client(world: World) -> AsyncStore:
     return clerk
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_cluster_replacement_fails_all_streams_and_waiters() -> None:
     async def scenario(world: World) -> None:
         kv = world.kv
@@ -66,7 +66,6 @@ def test_cluster_replacement_fails_all_streams_and_waiters() -> None:
     run_with_gateways(scenario, gateways=0)
 
 
-@pytest.mark.slow
 def test_replacement_by_smaller_cluster_fails_watch() -> None:
     async def scenario(world: World) -> None:
         watch = await world.kv.watch("a")
@@ -81,7 +80,7 @@ def test_replacement_by_smaller_cluster_fails_watch() -> None:
     run_with_gateways(scenario, gateways=0)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("node", range(3))
 def test_one_reused_address_does_not_fail_watch(node: int) -> None:
     async def scenario(world: World) -> None:
@@ -116,7 +115,6 @@ def test_the_gateway_releases_its_clients_when_the_cluster_is_replaced() -> None
     run_with_gateways(scenario, gateways=1)
 
 
-@pytest.mark.slow
 def test_a_cache_recovers_when_its_permission_is_restored() -> None:
     async def scenario(world: AuthorizedCluster) -> None:
         keys = [f"web/{number}" for number in range(5)]
@@ -144,8 +142,7 @@ def test_a_cache_recovers_when_its_permission_is_restored() -> None:
     with_users(scenario)
 
 
-@pytest.mark.slow
-@pytest.mark.patches
+@pytest.mark.long
 def test_a_watch_survives_an_overloaded_client(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(world: World) -> None:
         watch = await client(world).watch(key="a")
@@ -160,7 +157,7 @@ def test_a_watch_survives_an_overloaded_client(monkeypatch: pytest.MonkeyPatch) 
     run_with_gateways(scenario, gateways=0)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_timeout_does_not_quote_an_earlier_failure() -> None:
     async def scenario(world: World) -> None:
         kv, keys = world.kv, [f"{number}" for number in range(16)]

@@ -15,9 +15,8 @@ from shardkv.common.transactions import Add, AtLeast
 from shardkv.common.types import Put
 from shardkv.store.async_store import AsyncStore
 from simulator.cluster import SimCluster
-from tests.support.seeds import release_except, some
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 Act = Callable[[Random], Awaitable[object]]
 
@@ -57,7 +56,7 @@ def median(found: list[list[float]]) -> float:
     return every[len(every) // 2]
 
 
-@pytest.mark.parametrize("clients", some([1, 10, 100], 2))
+@pytest.mark.parametrize("clients", [1, 10, 100])
 def test_two_group_transaction_takes_about_two_put_latencies(clients: int) -> None:
     """The client waits for two sequential commits, but not for the keys to be unlocked."""
 
@@ -77,7 +76,7 @@ def test_two_group_transaction_takes_about_two_put_latencies(clients: int) -> No
     assert run(main(), seed="two groups") < 2.3
 
 
-@pytest.mark.parametrize("clients", release_except([10, 100], 100))
+@pytest.mark.parametrize("clients", [10, 100])
 def test_concurrent_transactions_share_rpcs(clients: int) -> None:
     """All transactions share one RPC to prepare and one to commit.
 
@@ -115,7 +114,6 @@ def test_locks_are_released_promptly_without_next_transaction() -> None:
     run(main(), seed="two groups")
 
 
-@pytest.mark.release
 def test_hundred_clients_on_ten_accounts_all_make_progress() -> None:
     async def main() -> None:
         clerk, _, _, _ = await clerk_of_two_groups()

@@ -139,8 +139,7 @@ async def check_no_leftovers(cluster: SimCluster) -> None:
 STEPS: Final = ("prepare", "commit", "finish")
 
 
-@pytest.mark.smoke("client-prepare")
-@pytest.mark.slow
+@pytest.mark.long_except("client-prepare")
 @pytest.mark.parametrize("step", STEPS)
 @pytest.mark.parametrize("who", ["client", "source", "home", "both groups"])
 def test_transaction_is_atomic_with_a_crash_after_any_step(step: str, who: str) -> None:
@@ -172,7 +171,7 @@ def test_transaction_is_atomic_with_a_crash_after_any_step(step: str, who: str) 
     run_scenario(scenario, f"{who} dies after {step}")
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("patience", [5.0, 90.0], ids=["it gave up", "it still waits"])
 @pytest.mark.parametrize("step", STEPS)
 def test_client_continues_after_long_partition(step: str, patience: float) -> None:
@@ -200,7 +199,7 @@ def test_client_continues_after_long_partition(step: str, patience: float) -> No
     run_scenario(scenario, f"away after {step}, {patience}")
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("step", STEPS)
 def test_transaction_commits_after_both_leaders_pause(step: str) -> None:
     async def scenario(scene: Scene) -> None:
@@ -220,7 +219,7 @@ def test_transaction_commits_after_both_leaders_pause(step: str) -> None:
     run_scenario(scenario, f"both still after {step}")
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_prepared_shard_moves_twice_ending_at_coordinator_group() -> None:
     """The client is cut off from the home shard meanwhile.
 
@@ -245,7 +244,7 @@ def test_prepared_shard_moves_twice_ending_at_coordinator_group() -> None:
     run_scenario(scenario, "a part moves twice")
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_keys_stay_locked_only_while_coordinator_lacks_quorum() -> None:
     """Two of the coordinator's three nodes are down for a while, and the client never returns."""
 
@@ -394,7 +393,7 @@ def test_replayed_frames_have_no_effect_after_completion() -> None:
     run_scenario(scenario, "all frames again")
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_migrating_coordinator_decides_exactly_once() -> None:
     """Transfers continue while the home shard freezes, so some commits follow the freeze."""
 
@@ -416,8 +415,7 @@ def test_migrating_coordinator_decides_exactly_once() -> None:
     run_scenario(scenario, "a home that freezes")
 
 
-@pytest.mark.slow
-@pytest.mark.patches
+@pytest.mark.long
 def test_full_coordinator_accepts_more_after_leader_cleanup(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

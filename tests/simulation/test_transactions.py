@@ -21,15 +21,14 @@ from simulator.cluster import SimCluster
 from simulator.observer import InvariantBroken
 from simulator.serializability import Step, find_anomaly
 from tests.support.older_nodes import run_as_older
-from tests.support.seeds import some
 from tests.support.simulated_transactions import (
     ONE,
     transferred,
 )
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seeds", some([range(1), *[range(at, at + 8) for at in range(1, 65, 8)]]))
+@pytest.mark.long
+@pytest.mark.parametrize("seeds", [range(1), *[range(at, at + 8) for at in range(1, 65, 8)]])
 def test_transfers_are_strictly_serializable_under_faults(seeds: Sequence[int]) -> None:
     """X1 to X3, X8: each transfer applies atomically, at most once, between call and reply."""
     seen: dict[str, int] = {}
@@ -78,7 +77,7 @@ def sessions_forget(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(two_phase_commit, "commit", broken)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("shortcut", [half_of_it, checks_are_taken_for_true, sessions_forget])
 def test_checker_detects_injected_transaction_bug(
     shortcut: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch
@@ -154,7 +153,6 @@ def run_scenario[T](
     return run(main(), seed="transactions")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("leads", [False, True], ids=["a follower", "the leader"])
 def test_an_older_node_holds_transactions_back_until_its_upgrade(leads: bool) -> None:
     upgrades: dict[str, Callable[[], None]] = {}
@@ -187,7 +185,6 @@ def test_an_older_node_holds_transactions_back_until_its_upgrade(leads: bool) ->
     run_scenario(scenario, before_join=downgrade)
 
 
-@pytest.mark.slow
 def test_a_session_sees_its_transactions_on_any_replica() -> None:
     """This includes shards other than the home shard, because the reply has each shard's epoch."""
 
@@ -203,7 +200,7 @@ def test_a_session_sees_its_transactions_on_any_replica() -> None:
     run_scenario(scenario)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_shards_leave_for_a_new_group_although_a_node_is_down() -> None:
     """The shards' rows need the new feature level, so the receiving group must reach it too.
 

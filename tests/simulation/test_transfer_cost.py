@@ -135,8 +135,7 @@ def test_validating_a_chunk_makes_no_python_call_per_row() -> None:
     assert calls(2_000) == calls(2)
 
 
-@pytest.mark.slow
-@pytest.mark.smoke("descending keys")
+@pytest.mark.long_except("descending keys")
 @pytest.mark.usefixtures("batches")
 @pytest.mark.parametrize(
     "damage",
@@ -174,7 +173,7 @@ def test_a_malformed_chunk_reaches_no_replica(
     run(main(), seed="malformed")
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_an_idle_node_puts_several_chunks_into_one_entry(
     batches: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -192,7 +191,6 @@ def test_an_idle_node_puts_several_chunks_into_one_entry(
     run(main(), seed="idle")
 
 
-@pytest.mark.slow
 def test_large_values_keep_a_log_entry_each(batches: list[int]) -> None:
     async def main() -> None:
         transfer = await Transfer.prepare("large", keys=40, value_bytes=SMALL_CHUNK_BYTES)
@@ -203,7 +201,7 @@ def test_large_values_keep_a_log_entry_each(batches: list[int]) -> None:
     run(main(), seed="large")
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_batch_ends_at_the_row_limit(batches: list[int], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("shardkv.group.migration.driver.BATCH_ROWS", 20)  # a chunk has 14 rows
 
@@ -216,7 +214,7 @@ def test_a_batch_ends_at_the_row_limit(batches: list[int], monkeypatch: pytest.M
     run(main(), seed="rows")
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_writes_through_another_node_keep_batches_at_one_chunk(batches: list[int]) -> None:
     """The target's leader answers no client here, but the writes pass through its node's log."""
 
@@ -244,7 +242,7 @@ def test_writes_through_another_node_keep_batches_at_one_chunk(batches: list[int
     run(main(), seed="writes")
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_new_leader_continues_after_an_interrupted_batch(batches: list[int]) -> None:
     async def main() -> None:
         transfer = await Transfer.prepare("interrupted", keys=1_000)

@@ -24,11 +24,8 @@ from shardkv.store.async_store import AsyncStore
 from simulator.nemesis import Nemesis
 from simulator.node import SimNode
 from simulator.ttl_checker import TtlCluster, TtlWorkload
-from tests.support.seeds import some
 from tests.support.simulated_transactions import move
 from tests.support.simulated_ttl import run_scenario, start_cluster
-
-pytestmark = pytest.mark.slow
 
 FAULTS = ("jump", "loss", "delay", "partition", "crash", "kill", "pause", "isolate", "power-cut")
 
@@ -68,14 +65,15 @@ def run_ttl_workload(
     return run(main(), seed=f"lifetimes {seed}")
 
 
-@pytest.mark.parametrize("seed", some(range(12)))
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(12))
 def test_keys_expire_eventually_and_never_early(seed: int) -> None:
     seen = run_ttl_workload(seed)
 
     assert seen["key ended"] > 0
 
 
-@pytest.mark.release
+@pytest.mark.long
 def test_keys_expire_within_two_seconds_with_stable_leader() -> None:
     seen = run_ttl_workload(1, faults=(), seconds=30.0, moves=False)
 
@@ -118,6 +116,7 @@ def files_twice(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(TtlTable, "set_ttl", broken)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("bug", "invariant"),
     [
@@ -151,6 +150,7 @@ def silent_renewals(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(KeyExpirer, "add_timestamps", silent)
 
 
+@pytest.mark.long
 def test_renewal_without_timestamp_breaks_k1(monkeypatch: pytest.MonkeyPatch) -> None:
     run_scenario(renews_late)
     silent_renewals(monkeypatch)
@@ -198,6 +198,7 @@ def careless_anchors(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(ShardClocks, "anchor_recorded", careless)
 
 
+@pytest.mark.long
 def test_clock_anchor_not_reset_by_log_breaks_k1(monkeypatch: pytest.MonkeyPatch) -> None:
     run_scenario(loses_its_leader)
     careless_anchors(monkeypatch)
@@ -250,17 +251,16 @@ def outlives_outage(seconds: float) -> bool:
     return run(main(), seed="ten minutes")
 
 
-@pytest.mark.smoke
 def test_a_lease_outlives_an_outage_longer_than_its_ttl() -> None:
     assert outlives_outage(50.0)
 
 
-@pytest.mark.release
+@pytest.mark.long
 def test_a_lease_outlives_ten_minutes_without_a_majority() -> None:
     assert outlives_outage(600.0)
 
 
-@pytest.mark.release
+@pytest.mark.long
 def test_lease_expires_in_outage_without_grace_period(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(key_expiry, "GRACE_SECONDS", 0.0)
 
@@ -293,12 +293,13 @@ def keeps_leases(seed: int, seconds: float = 40.0) -> bool:
     return run(main(), seed=f"leases {seed}")
 
 
-@pytest.mark.release
-@pytest.mark.parametrize("seed", some(range(8)))
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(8))
 def test_client_that_keeps_renewing_keeps_its_leases(seed: int) -> None:
     assert keeps_leases(seed)
 
 
+@pytest.mark.long
 def test_ttl_query_never_returns_an_expired_key() -> None:
     async def main() -> None:
         cluster, _ = await start_cluster(RngStreams("exact"))
@@ -318,7 +319,7 @@ def test_ttl_query_never_returns_an_expired_key() -> None:
     run(main(), seed="exact")
 
 
-@pytest.mark.release
+@pytest.mark.long
 def test_slow_disk_does_not_delay_mass_expiry() -> None:
     """A slow disk means fewer expiry entries, so each must carry more keys.
 
@@ -372,7 +373,7 @@ def replies_before_its_barrier(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(KeyExpirer, "_start_clocks", begin)
 
 
-@pytest.mark.release
+@pytest.mark.long
 def test_leader_advancing_time_before_read_barrier_breaks_k1(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -22,8 +22,9 @@ from shardkv.store.async_store import AsyncStore
 from simulator.node import SimNode
 from simulator.observer import InvariantBroken
 from simulator.ttl_checker import TtlCluster
-from tests.support.seeds import some
 from tests.support.simulated_ttl import ONE, TWO, run_scenario
+
+pytestmark = pytest.mark.long
 
 Scenario = Callable[[TtlCluster, AsyncStore], Coroutine[Any, Any, None]]
 GRACE_SECONDS = 6.0
@@ -177,31 +178,26 @@ async def all_nodes_restart(cluster: TtlCluster, clerk: AsyncStore) -> None:
     await is_gone(clerk, 20.0)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "scenario",
-    some(
-        [
-            a_machine_sleeps_for_an_hour,
-            a_shard_goes_and_comes_back,
-            a_shard_hears_the_time_all_the_time,
-            a_key_gets_a_shorter_ttl,
-            a_cross_group_transaction_sets_a_ttl,
-            a_part_is_written_late,
-            a_key_is_due_while_it_is_locked,
-            a_key_expires_and_is_recreated,
-            all_nodes_restart,
-            a_counter_is_counted_on,
-            a_log_is_appended_to,
-        ],
-        quick=4,
-    ),
+    [
+        a_machine_sleeps_for_an_hour,
+        a_shard_goes_and_comes_back,
+        a_shard_hears_the_time_all_the_time,
+        a_key_gets_a_shorter_ttl,
+        a_cross_group_transaction_sets_a_ttl,
+        a_part_is_written_late,
+        a_key_is_due_while_it_is_locked,
+        a_key_expires_and_is_recreated,
+        all_nodes_restart,
+        a_counter_is_counted_on,
+        a_log_is_appended_to,
+    ],
 )
 def test_keys_expire_on_time(scenario: Scenario) -> None:
     run_scenario(scenario)
 
 
-@pytest.mark.slow
 def test_a_ttl_begins_when_its_transaction_is_finished() -> None:
     """The home shard is paused for longer than the TTL of keys that another group has prepared.
 
@@ -238,7 +234,6 @@ def test_a_ttl_begins_when_its_transaction_is_finished() -> None:
     run(main(), seed="still")
 
 
-@pytest.mark.slow
 def test_a_lease_that_is_due_after_a_move_can_still_be_renewed() -> None:
     """The owner's renewals may not have been received while the shard was migrating."""
 

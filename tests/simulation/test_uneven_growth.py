@@ -14,7 +14,7 @@ from simulator.cluster import SimCluster
 from tests.support.growing_cluster import NEW, OLD, SECOND, begun, shard_peak, shares
 from tests.support.healing_cluster import assert_holds_for, controller, healer, until, voters
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 GIB = 1024**3
 

@@ -30,7 +30,6 @@ from tests.support.recovery_cluster import G1, G2, G3, NSHARDS, World, disable_r
 
 __all__ = ["disable_raft_invariants"]  # An autouse fixture.
 
-pytestmark = pytest.mark.slow
 
 CALL = r"kv\.view\('user/'\)\.create_index\('email', unique=True\)"
 ROUTING = SlotRouting(NSHARDS)
@@ -146,6 +145,7 @@ async def start(*joined, groups: int = 2, is_indexed: bool = True) -> Scene:
     return scene
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("heir", [G2, G3], ids=["to a group with shards", "to a new group"])
 @in_virtual_time
 async def test_the_emptied_shards_of_an_abandoned_group_accept_no_duplicate(heir):
@@ -163,7 +163,6 @@ async def test_the_emptied_shards_of_an_abandoned_group_accept_no_duplicate(heir
     await scene.assert_rebuilds()
 
 
-@pytest.mark.smoke
 @pytest.mark.parametrize("is_restarted", [False, True], ids=["first run", "restarted"])
 @in_virtual_time
 async def test_a_recovery_that_loses_fingerprints_admits_no_duplicate(is_restarted):
@@ -188,7 +187,6 @@ async def test_a_recovery_that_loses_fingerprints_admits_no_duplicate(is_restart
     await scene.assert_rebuilds()
 
 
-@pytest.mark.smoke
 @in_virtual_time
 async def test_a_survivor_that_missed_the_creation_of_the_index_admits_no_duplicate():
     scene = await start(is_indexed=False)
@@ -205,7 +203,6 @@ async def test_a_survivor_that_missed_the_creation_of_the_index_admits_no_duplic
     await scene.assert_rebuilds()
 
 
-@pytest.mark.smoke
 @in_virtual_time
 async def test_a_lost_decision_does_not_separate_a_record_from_its_fingerprint(monkeypatch):
     """Group 1 commits and forgets it. Group 2 has stored the record, and group 3 aborts."""
@@ -236,7 +233,6 @@ async def test_a_lost_decision_does_not_separate_a_record_from_its_fingerprint(m
     await scene.assert_suspended()
 
 
-@pytest.mark.smoke
 @in_virtual_time
 async def test_a_build_that_began_before_the_loss_cannot_end_with_lost_fingerprints(monkeypatch):
     scene = await start(is_indexed=False)
@@ -272,7 +268,6 @@ async def test_a_build_that_began_before_the_loss_cannot_end_with_lost_fingerpri
     await scene.assert_rebuilds()
 
 
-@pytest.mark.smoke
 @in_virtual_time
 async def test_a_rebuild_that_finds_a_revived_holder_keeps_the_index():
     scene = await start()
@@ -300,6 +295,7 @@ async def test_a_rebuild_that_finds_a_revived_holder_keeps_the_index():
     await scene.assert_rebuilds()
 
 
+@pytest.mark.long
 @in_virtual_time
 async def test_a_rebuild_that_dies_after_any_step_admits_no_duplicate():
     scene = await start()
@@ -323,6 +319,7 @@ async def test_a_rebuild_that_dies_after_any_step_admits_no_duplicate():
     await scene.assert_rebuilds()
 
 
+@pytest.mark.long
 @in_virtual_time
 async def test_a_late_repetition_of_the_suspension_spares_the_rebuilt_index(monkeypatch):
     calls, suspend = [], IndexSuspender._suspend
@@ -338,6 +335,7 @@ async def test_a_late_repetition_of_the_suspension_spares_the_rebuilt_index(monk
     assert await scene.users.indexes() == [(("email",), True, "ready")]
 
 
+@pytest.mark.long
 @in_virtual_time
 async def test_a_suspended_index_admits_writes_without_a_new_value():
     scene = await start()
@@ -356,6 +354,7 @@ async def test_a_suspended_index_admits_writes_without_a_new_value():
     ]  # fmt: skip
 
 
+@pytest.mark.long
 @in_virtual_time
 async def test_only_records_wait_while_another_group_is_down():
     scene = await start(is_indexed=False)
@@ -377,6 +376,7 @@ async def test_only_records_wait_while_another_group_is_down():
     await scene.users.put(key, {"email": 2})
 
 
+@pytest.mark.long
 @in_virtual_time
 async def test_a_loss_spares_the_index_of_a_hash_tag_in_another_group():
     scene = await start()
@@ -396,6 +396,7 @@ class User:
     email: int
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("model", [User, None])
 @in_virtual_time
 async def test_the_index_of_a_model_is_rebuilt_with_or_without_the_model(model):

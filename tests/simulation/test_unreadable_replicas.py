@@ -36,7 +36,7 @@ def roles(cluster, gid):
     return leader, [node for node in cluster.nodes.values() if node is not leader]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("gid", [0, 1], ids=["controller", "group"])
 @pytest.mark.parametrize("leads", [False, True], ids=["follower", "leader"])
 def test_damaged_replica_is_re_created_while_the_others_keep_serving(gid, leads):
@@ -84,7 +84,7 @@ def test_damage_in_another_install_stops_nothing():
     run_scenario(scenario, "garbage", nodes=3, groups=1, nshards=2)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("is_behind", [False, True], ids=["complete log", "shorter log"])
 def test_damaged_majority_is_kept_and_recovered_from_the_intact_replica(is_behind):
     async def scenario(cluster, clerk, admin):

@@ -20,7 +20,6 @@ from shardkv.protocol.files import HEAD, Head
 from shardkv.protocol.usage import SCAN, ScanOptions, ScanReply, ScanRequest
 from tests.support.http import World, series, with_world
 from tests.support.limited_users import SHARDS, AuthorizedCluster, shard_of, with_users
-from tests.support.seeds import some
 from tests.support.users import READER, WATCHER
 
 
@@ -29,7 +28,6 @@ async def repeat(operation: Callable[[], Awaitable[object]], rate: int, seconds:
         await asyncio.gather(operation(), asyncio.sleep(1 / rate))
 
 
-@pytest.mark.slow
 def test_the_embedded_store_groups_keys_and_counts_files_at_their_size(tmp_path: Path) -> None:
     with shardkv.open(tmp_path / "store") as kv:
         assert usage_text(kv.usage(), 10) == "0 keys, 0 B\n"
@@ -70,8 +68,8 @@ def test_an_invalid_file_head_counts_as_a_plain_value(value: bytes) -> None:
     assert size_scan._file_sizes(value) == (len(value), 0)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", some(range(8)))
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(8))
 def test_a_scan_is_exact_while_shards_move_and_a_leader_dies(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -160,7 +158,6 @@ def test_a_step_is_bounded_and_sends_no_values(monkeypatch: pytest.MonkeyPatch) 
     with_users(scenario)
 
 
-@pytest.mark.slow
 def test_key_names_need_permission_to_list_the_prefix() -> None:
     async def scenario(world: AuthorizedCluster) -> None:
         for _ in range(3):
@@ -191,7 +188,7 @@ def test_without_a_quorum_a_scan_fails_and_traffic_is_partial() -> None:
     with_users(scenario)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_rates_stay_right_when_a_shard_moves() -> None:
     async def scenario(world: AuthorizedCluster) -> None:
         kv, shard = world.ops, shard_of(b"{a}1")
@@ -219,7 +216,6 @@ def test_rates_stay_right_when_a_shard_moves() -> None:
     with_users(scenario)
 
 
-@pytest.mark.slow
 def test_http_and_metrics(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(shard_sizes, "PAUSE_SECONDS", 5)
 
@@ -255,7 +251,6 @@ def test_http_and_metrics(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> No
     with_world(tmp_path, scenario, fronts=3)
 
 
-@pytest.mark.slow
 def test_hot_waits_until_a_new_stores_node_has_registered() -> None:
     async def main() -> None:
         async with shardkv.aio.open(":memory:") as kv:

@@ -26,7 +26,6 @@ from simulator.cluster import SimCluster
 from simulator.observer import InvariantBroken
 from simulator.replica_comparison import compare_replicas, run_verifier
 from tests.support.healing_cluster import start_scrubbers
-from tests.support.seeds import some
 
 BY_HAND = HealPolicy(heal=False)
 G1, G2 = GroupId(1), GroupId(2)
@@ -103,7 +102,7 @@ async def until(condition: Callable[[], object], seconds: float, what: str) -> N
         await asyncio.sleep(0.1)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("leads", [False, True], ids=["a follower", "the leader"])
 def test_divergent_replica_is_rebuilt_automatically(leads: bool) -> None:
     """With only three nodes, the new replica is on the same node and is filled by the others."""
@@ -132,7 +131,6 @@ def test_divergent_replica_is_rebuilt_automatically(leads: bool) -> None:
     run_scenario(scenario, f"anew/{leads}", groups=1, nodes=3, heal=HealPolicy(grace_seconds=5.0))
 
 
-@pytest.mark.slow
 def test_a_damaged_key_directory_is_reported_and_rebuilt() -> None:
     async def scenario(cluster: SimCluster, clerk: AsyncStore, admin: ControllerClient) -> None:
         await clerk.put_many({"a": "1", "b": "2"})
@@ -152,7 +150,7 @@ def test_a_damaged_key_directory_is_reported_and_rebuilt() -> None:
     run_scenario(scenario, "directory", groups=1, nodes=3)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_divergent_replica_keeps_data_while_needed_for_quorum() -> None:
     """A voter is lost just after the divergent replica is stopped, so the group has no quorum.
 
@@ -187,7 +185,7 @@ def test_divergent_replica_keeps_data_while_needed_for_quorum() -> None:
     run_scenario(scenario, "needed", groups=1, nodes=3, heal=HealPolicy(grace_seconds=3600.0))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("replicas", "heal"), [(2, True), (3, False)], ids=["one of two", "healing is off"]
 )
@@ -208,8 +206,8 @@ def test_divergence_is_only_reported_when_repair_is_unavailable(replicas: int, h
     run_scenario(scenario, f"told/{replicas}", groups=1, nodes=3, replicas=replicas)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", some(range(3)))
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(3))
 def test_replicas_match_at_same_index_under_writes_and_moves(seed: int) -> None:
     async def scenario(cluster: SimCluster, clerk: AsyncStore, admin: ControllerClient) -> None:
         for number in range(150):
@@ -231,7 +229,7 @@ def test_replicas_match_at_same_index_under_writes_and_moves(seed: int) -> None:
     run_scenario(scenario, seed, groups=2)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_divergent_replica_and_shard_are_reported() -> None:
     async def scenario(cluster: SimCluster, clerk: AsyncStore, admin: ControllerClient) -> None:
         node, replica = held(cluster, G1)
@@ -247,7 +245,6 @@ def test_divergent_replica_and_shard_are_reported() -> None:
     run_scenario(scenario, 1, groups=1)
 
 
-@pytest.mark.slow
 def test_simulator_detects_divergent_replica() -> None:
     async def scenario(cluster: SimCluster, clerk: AsyncStore, admin: ControllerClient) -> None:
         _, replica = held(cluster, G1)
@@ -260,7 +257,7 @@ def test_simulator_detects_divergent_replica() -> None:
         run_scenario(scenario, 6, groups=1)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_warning_clears_soon_after_divergence_is_repaired() -> None:
     """The warning must not persist until the shard's next scheduled check, a day later."""
 
@@ -292,7 +289,6 @@ def test_divergence_between_two_replicas_is_undecided() -> None:
     run_scenario(scenario, 2, groups=1, replicas=2)
 
 
-@pytest.mark.slow
 def test_unresponsive_replica_is_skipped() -> None:
     async def scenario(cluster: SimCluster, clerk: AsyncStore, admin: ControllerClient) -> None:
         node, _ = held(cluster, G1)
@@ -306,7 +302,6 @@ def test_unresponsive_replica_is_skipped() -> None:
     run_scenario(scenario, 3, groups=1)
 
 
-@pytest.mark.slow
 def test_node_without_verify_support_is_skipped_and_reported() -> None:
     async def scenario(cluster: SimCluster, clerk: AsyncStore, admin: ControllerClient) -> None:
         node, _ = held(cluster, G1)
@@ -322,7 +317,7 @@ def test_node_without_verify_support_is_skipped_and_reported() -> None:
     run_scenario(scenario, 5, groups=1)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_concurrent_verifications_report_no_false_divergence() -> None:
     async def scenario(cluster: SimCluster, clerk: AsyncStore, admin: ControllerClient) -> None:
         async with writing(clerk):

@@ -16,8 +16,6 @@ from tests.support.backup_runs import quiet_cluster
 from tests.support.healing_cluster import start_scrubbers
 from tests.support.one_node import in_virtual_time
 
-pytestmark = pytest.mark.slow
-
 G1 = GroupId(1)
 RECORDS = {
     f"u{n}": {"email": n, "team": n % 3, "tags": [*range(n % 3)], "text": "." * (n % 2 * 3000)}
@@ -88,6 +86,7 @@ async def test_a_missing_stale_or_extra_row_is_reported():
                 server.replica.store.commit(repair, server.replica.store.applied, None)
 
 
+@pytest.mark.long
 @in_virtual_time
 async def test_one_damaged_replica_is_replaced_and_shared_damage_needs_a_new_build():
     async with quiet_cluster("repair", nodes=3, groups=2) as scene:
@@ -111,6 +110,7 @@ async def test_one_damaged_replica_is_replaced_and_shared_damage_needs_a_new_bui
             await each.close()
 
 
+@pytest.mark.long
 @in_virtual_time
 async def test_builds_drops_writes_and_moves_cause_no_false_alarm(monkeypatch):
     monkeypatch.setattr(builds, "FIRST_STEP_KEYS", 1)

@@ -111,8 +111,6 @@ async def inject_disruption(
     return {"nothing": SOON_SECONDS, "a move": MOVED_SECONDS}.get(what, TROUBLED_SECONDS)
 
 
-@pytest.mark.smoke("0")
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", some(range(8)))
 def test_all_changes_arrive_despite_tiny_limits(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     rng = Random(f"bounds/{seed}")

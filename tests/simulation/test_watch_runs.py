@@ -14,7 +14,8 @@ from simulator.nemesis import COSTLY_FAULTS, RARE_FAULTS
 from simulator.observer import InvariantBroken
 from simulator.scenario import ScenarioConfig, draw_faults
 from simulator.watch_runs import play_watched
-from tests.support.seeds import some
+
+pytestmark = pytest.mark.long
 
 
 def config(seed: int) -> ScenarioConfig:
@@ -24,8 +25,7 @@ def config(seed: int) -> ScenarioConfig:
     return ScenarioConfig(seconds=6.0, faults=faults or ("crash",))
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", some(range(1, 13), 2))
+@pytest.mark.parametrize("seed", range(1, 13))
 def test_watch_converges_to_store_contents(seed: int) -> None:
     _, changes = play_watched(seed, config(seed))
 
@@ -77,7 +77,6 @@ def compares_no_epochs(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(ChangeFeed, "_build_reply", careless)
 
 
-@pytest.mark.release
 @pytest.mark.parametrize(
     "bug", [lists_before_it_asks, answers_from_a_memory_that_was_trimmed, compares_no_epochs]
 )

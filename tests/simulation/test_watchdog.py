@@ -49,8 +49,7 @@ async def blocks(patch: pytest.MonkeyPatch) -> None:
     threading.Event().wait()
 
 
-@pytest.mark.smoke("waits_forever", "blocks")
-@pytest.mark.slow
+@pytest.mark.long_except("waits_forever", "blocks")
 @pytest.mark.parametrize(
     "hang", [retries_forever, waits_forever, ignores_cancellation, spins, blocks]
 )
@@ -108,7 +107,7 @@ if __name__ == "__main__":
 """
 
 
-@pytest.mark.release
+@pytest.mark.long
 @pytest.mark.parametrize("hang", ["waits_forever", "spins"])
 @pytest.mark.parametrize(
     ("module", "options"),

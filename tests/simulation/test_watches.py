@@ -30,7 +30,6 @@ from shardkv.protocol.change_feed import (
 from shardkv.protocol.kv import Status
 from shardkv.store.async_store import AsyncStore
 from simulator.cluster import SimCluster, SimNode
-from tests.support.seeds import some
 
 
 def on_a_cluster(
@@ -60,7 +59,6 @@ def tasks_of_watches() -> int:
     return sum(" coro=<Feed." in repr(task) for task in asyncio.all_tasks())
 
 
-@pytest.mark.slow
 def test_watch_reports_changes_under_its_prefix() -> None:
     async def scenario(_: SimCluster, kv: AsyncStore) -> None:
         await kv.put("config/old", "1")
@@ -76,7 +74,6 @@ def test_watch_reports_changes_under_its_prefix() -> None:
     on_a_cluster(scenario)
 
 
-@pytest.mark.slow
 def test_watch_with_existing_starts_with_current_keys() -> None:
     async def scenario(_: SimCluster, kv: AsyncStore) -> None:
         for number in range(30):
@@ -90,7 +87,6 @@ def test_watch_with_existing_starts_with_current_keys() -> None:
     on_a_cluster(scenario)
 
 
-@pytest.mark.slow
 def test_single_key_watch_ignores_other_keys() -> None:
     async def scenario(_: SimCluster, kv: AsyncStore) -> None:
         watch = await kv.watch("", key="boss")
@@ -102,7 +98,7 @@ def test_single_key_watch_ignores_other_keys() -> None:
     on_a_cluster(scenario)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_change_is_delivered_immediately() -> None:
     """Delivery must not wait for the long poll to time out."""
 
@@ -119,7 +115,7 @@ def test_change_is_delivered_immediately() -> None:
     on_a_cluster(scenario)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_watch_continues_across_failovers() -> None:
     async def scenario(cluster: SimCluster, kv: AsyncStore) -> None:
         watch = await kv.watch("a")
@@ -144,8 +140,7 @@ def test_watch_continues_across_failovers() -> None:
     on_a_cluster(scenario)
 
 
-@pytest.mark.slow
-@pytest.mark.patches
+@pytest.mark.long
 def test_changes_being_read_are_delivered_when_shards_arrive(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -181,7 +176,7 @@ def test_changes_being_read_are_delivered_when_shards_arrive(
     run(main(), seed=1)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_identical_watches_share_one_poll() -> None:
     """Each watch receives every key, and closing one does not deprive the others of a response."""
 
@@ -202,7 +197,7 @@ def test_identical_watches_share_one_poll() -> None:
     on_a_cluster(scenario)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_closed_watches_use_bounded_leader_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     """This must hold without writes too, although it is normally a write that clears the cache."""
     monkeypatch.setattr(change_feed, "CACHED_REPLIES_MAX", 10)
@@ -220,9 +215,8 @@ def test_closed_watches_use_bounded_leader_memory(monkeypatch: pytest.MonkeyPatc
     on_a_cluster(scenario)
 
 
-@pytest.mark.slow
-@pytest.mark.patches
-@pytest.mark.parametrize("seed", some(range(4)))
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(4))
 def test_shared_watches_converge_despite_slow_or_closed_peers(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -301,7 +295,6 @@ def test_only_long_polls_are_coalesced() -> None:
     run(main(), seed=1)
 
 
-@pytest.mark.slow
 def test_closing_the_store_ends_its_watches() -> None:
     async def scenario(_: SimCluster, kv: AsyncStore) -> None:
         watch = await kv.watch("a")
@@ -319,7 +312,6 @@ def test_closing_the_store_ends_its_watches() -> None:
     on_a_cluster(scenario)
 
 
-@pytest.mark.slow
 def test_abandoned_watch_stops_polling() -> None:
     """Polling stops on `aclose`, `async with` exit, cancellation and garbage collection."""
 
@@ -472,7 +464,6 @@ def test_migrating_shard_is_watched_at_its_source() -> None:
     run(main(), seed=1)
 
 
-@pytest.mark.slow
 def test_coalesced_changes_use_no_buffer_space(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(watches, "BUFFER_BYTES_MAX", 100)
 

@@ -20,7 +20,6 @@ from shardkv.store.async_store import AsyncStore
 from simulator.cluster import SimCluster, SimNode
 from simulator.scenario import ScenarioConfig, play
 from simulator.workload import WorkloadConfig
-from tests.support.seeds import some
 from tests.support.weaker_reads import World, run_scenario
 
 KEY = b"key"
@@ -30,7 +29,6 @@ ONE, TWO = GroupId(1), GroupId(2)
 # Linearizable reads on followers
 
 
-@pytest.mark.slow
 def test_spread_reads_are_fresh_and_served_by_followers() -> None:
     async def test_body(world: World) -> int:
         for number in range(30):
@@ -41,7 +39,6 @@ def test_spread_reads_are_fresh_and_served_by_followers() -> None:
     assert run_scenario(test_body) >= 15, "two of three replicas are followers"
 
 
-@pytest.mark.slow
 def test_a_spread_read_after_a_write_does_not_wait_for_the_next_heartbeat() -> None:
     """The leader's reply carries the commit index (`ForwardedReads.handle_reply`)."""
 
@@ -57,7 +54,6 @@ def test_a_spread_read_after_a_write_does_not_wait_for_the_next_heartbeat() -> N
     assert run_scenario(test_body) < 0.05
 
 
-@pytest.mark.slow
 def test_a_follower_without_its_leader_answers_no_linearizable_read() -> None:
     """The result could be stale (safeguard D11), so the clerk uses other replicas."""
 
@@ -77,7 +73,6 @@ def test_a_follower_without_its_leader_answers_no_linearizable_read() -> None:
     run_scenario(test_body)
 
 
-@pytest.mark.slow
 def test_concurrent_follower_reads_share_one_read_index() -> None:
     async def test_body(world: World) -> int:
         follower = world.node(ONE, leads=False)
@@ -93,7 +88,7 @@ def test_concurrent_follower_reads_share_one_read_index() -> None:
 # Stale reads
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_max_age_zero_is_linearizable_on_just_confirmed_replica() -> None:
     """This holds even if the replica was confirmed within the same millisecond."""
 
@@ -130,7 +125,6 @@ async def leaderless(world: World) -> SimNode:
     return last
 
 
-@pytest.mark.slow
 def test_leaderless_stale_read_is_served_only_within_max_age() -> None:
     """The bound counts from the last moment that a leader had a quorum."""
 
@@ -148,7 +142,6 @@ def test_leaderless_stale_read_is_served_only_within_max_age() -> None:
     run_scenario(test_body)
 
 
-@pytest.mark.slow
 def test_new_client_serves_stale_reads_without_controller() -> None:
     """The newest configuration is unknown, but any configuration will do for a stale read."""
 
@@ -166,7 +159,6 @@ def test_new_client_serves_stale_reads_without_controller() -> None:
     run_scenario(test_body)
 
 
-@pytest.mark.slow
 def test_a_replica_that_was_restarted_does_not_know_its_age() -> None:
     async def test_body(world: World) -> None:
         last = await leaderless(world)
@@ -180,7 +172,6 @@ def test_a_replica_that_was_restarted_does_not_know_its_age() -> None:
     run_scenario(test_body)
 
 
-@pytest.mark.slow
 def test_fresh_replica_serves_stale_read_without_leader_contact() -> None:
     async def test_body(world: World) -> list[int]:
         await world.clerk.put(KEY, b"value")
@@ -197,7 +188,6 @@ def test_fresh_replica_serves_stale_read_without_leader_contact() -> None:
     assert run_scenario(test_body) == [0]
 
 
-@pytest.mark.slow
 def test_max_age_zero_is_linearizable() -> None:
     async def test_body(world: World) -> None:
         for number in range(20):
@@ -220,7 +210,6 @@ async def lagging(world: World) -> SimNode:
     return follower
 
 
-@pytest.mark.slow
 def test_stale_read_sees_own_write_only_with_a_session() -> None:
     async def test_body(world: World) -> tuple[set[bytes | None], set[bytes | None]]:
         await lagging(world)
@@ -239,7 +228,6 @@ def test_stale_read_sees_own_write_only_with_a_session() -> None:
     assert own == {b"new"}
 
 
-@pytest.mark.slow
 def test_a_token_carries_a_session_to_another_process() -> None:
     async def test_body(world: World) -> None:
         await lagging(world)
@@ -254,7 +242,6 @@ def test_a_token_carries_a_session_to_another_process() -> None:
     run_scenario(test_body)
 
 
-@pytest.mark.slow
 def test_session_reads_are_monotonic() -> None:
     async def test_body(world: World) -> None:
         await lagging(world)
@@ -270,7 +257,7 @@ def test_session_reads_are_monotonic() -> None:
     run_scenario(test_body)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_token_survives_the_shards_moves() -> None:
     """The shard moves to another group, whose log has different indexes, and back again."""
 
@@ -308,7 +295,7 @@ async def fill(clerk: AsyncStore, count: int) -> list[bytes]:
     return keys
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("consistency", ["linearizable", "spread", "stale"])
 def test_a_list_is_in_order_over_all_shards(consistency: str) -> None:
     async def test_body(world: World) -> None:
@@ -325,7 +312,7 @@ def test_a_list_is_in_order_over_all_shards(consistency: str) -> None:
     run_scenario(test_body, nodes=6, groups=3)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_listing_continues_while_shards_move() -> None:
     async def test_body(world: World) -> None:
         keys = await fill(world.clerk, 2000)
@@ -388,7 +375,6 @@ def test_page_is_limited_to_1000_rows_or_1_mib() -> None:
     run_scenario(test_body)
 
 
-@pytest.mark.slow
 def test_prefix_with_hash_tag_queries_one_shard() -> None:
     async def test_body(world: World) -> list[int]:
         clerk = world.clerk
@@ -411,7 +397,7 @@ def test_prefix_with_hash_tag_queries_one_shard() -> None:
     assert asked[0] < 60, "one shard, not twelve"
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("prefix", "after"),
     [(b"zzz", None), (b"key", b"z"), (b"key", b"key 00099"), (b"\xff\xff", None)],
@@ -425,7 +411,6 @@ def test_listing_without_matches_is_empty(prefix: bytes, after: bytes | None) ->
     assert run_scenario(test_body) == []
 
 
-@pytest.mark.slow
 def test_keys_of_any_bytes_are_listed_exactly() -> None:
     keys = [b"\x00", b"\x00\x00", b"..", b"/", b"a/../b", b"\xff" * 10, b"\xff", b"d", b"k\n"]
 
@@ -496,8 +481,8 @@ def _drop(node: SimNode, gid: GroupId, other: SimNode) -> None:
 # All of it under faults
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", some(range(1, 5), 2))
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(1, 5))
 def test_weaker_reads_keep_their_guarantees_under_faults(seed: int) -> None:
     workload = WorkloadConfig(clients=3, readers=5)
     outcome, _ = play(f"weaker {seed}", ScenarioConfig(seconds=8.0, workload=workload))
@@ -506,7 +491,6 @@ def test_weaker_reads_keep_their_guarantees_under_faults(seed: int) -> None:
         assert outcome.probes[kind], "no read of this kind ran"
 
 
-@pytest.mark.slow
 def test_an_absent_key_is_absent_everywhere() -> None:
     async def test_body(world: World) -> set[Row]:
         return {
@@ -517,7 +501,6 @@ def test_an_absent_key_is_absent_everywhere() -> None:
     assert run_scenario(test_body) == {ABSENT}
 
 
-@pytest.mark.slow
 def test_rejected_write_advances_its_session() -> None:
     async def test_body(world: World) -> None:
         other, _ = world.cluster.client()
@@ -536,7 +519,7 @@ def test_rejected_write_advances_its_session() -> None:
     run_scenario(test_body)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_session_listing_works_during_and_after_shard_move(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -14,8 +14,7 @@ from tests.support.one_node import in_virtual_time
 from tests.support.one_of_everything import assert_is_copy, filled
 
 
-@pytest.mark.smoke("single", "history of the log")
-@pytest.mark.slow
+@pytest.mark.long_except("single", "history of the log")
 @pytest.mark.parametrize("way", ["single", "history of snapshots", "history of the log"])
 @in_virtual_time
 async def test_a_restored_cluster_behaves_like_the_original(way: str, tmp_path):

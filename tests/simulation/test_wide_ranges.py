@@ -11,7 +11,6 @@ from shardkv.group.server.abandoned_transactions import PART_TIMEOUT_SECONDS
 from shardkv.group.server.service import StoreService
 from tests.support.weaker_reads import run_scenario
 
-pytestmark = pytest.mark.slow
 KEYS = {b"k/%02d" % n: b"v" for n in range(30)}
 
 
@@ -28,7 +27,6 @@ async def count_keys(t):
     t["total"] = str(len(await t.list("k/")))
 
 
-@pytest.mark.smoke
 def test_a_range_transaction_prepares_once_in_each_other_group():
     async def scenario(world):
         await world.clerk.put_many(KEYS)
@@ -55,6 +53,7 @@ def test_a_snapshot_that_one_response_holds_writes_no_log_entry():
     run_scenario(scenario)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("groups", [1, 2])
 def test_a_snapshot_of_several_responses_is_from_one_instant(groups, monkeypatch):
     monkeypatch.setattr("shardkv.client.scan.bytes_wanted", lambda groups: 200)
@@ -104,7 +103,7 @@ def test_a_range_stays_locked_while_its_shards_move_and_is_released_at_once(monk
     run_scenario(scenario, groups=2)
 
 
-@pytest.mark.patches
+@pytest.mark.long
 @pytest.mark.parametrize("source", [1, 2])
 def test_a_transaction_does_not_meet_its_own_locks_while_a_shard_is_leaving(source, monkeypatch):
     pull, may_pull = StoreService.pull, asyncio.Event()

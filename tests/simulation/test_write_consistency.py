@@ -115,8 +115,6 @@ def test_write_waits_for_a_voter_with_a_slow_disk(write):
     simulate(scenario)
 
 
-@pytest.mark.smoke("one")
-@pytest.mark.slow
 @pytest.mark.parametrize("level", [None, "linearizable", "quorum", "one"])
 def test_other_writes_wait_only_for_a_majority_even_with_a_write_quorum(level):
     async def scenario(world):
@@ -130,7 +128,6 @@ def test_other_writes_wait_only_for_a_majority_even_with_a_write_quorum(level):
     simulate(scenario, write_quorum=3)
 
 
-@pytest.mark.slow
 def test_rejected_write_raises_its_own_error_without_waiting():
     async def scenario(world):
         calls = world.count_waits()
@@ -141,7 +138,7 @@ def test_rejected_write_raises_its_own_error_without_waiting():
     simulate(scenario)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("timeout", [0.05, 0.3, 0.7])
 def test_short_timeout_does_not_give_up_on_a_silent_voter(timeout):
     async def scenario(world):
@@ -166,7 +163,6 @@ def test_short_timeout_does_not_give_up_on_a_silent_voter(timeout):
     simulate(scenario, write_quorum=2)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("timeout", [1.2, None])
 def test_with_a_lower_write_quorum_a_node_that_is_down_delays_only_the_first_write(timeout):
     async def scenario(world):
@@ -182,7 +178,6 @@ def test_with_a_lower_write_quorum_a_node_that_is_down_delays_only_the_first_wri
     simulate(scenario, write_quorum=2)
 
 
-@pytest.mark.slow
 def test_voter_that_keeps_lagging_is_skipped_until_it_has_caught_up():
     async def scenario(world):
         slow = world.follower()
@@ -200,7 +195,6 @@ def test_voter_that_keeps_lagging_is_skipped_until_it_has_caught_up():
     simulate(scenario, write_quorum=2)
 
 
-@pytest.mark.slow
 def test_timeout_while_a_responsive_voter_lags_is_an_error():
     async def scenario(world):
         slow = world.follower()
@@ -246,7 +240,6 @@ def test_write_quorum_may_be_as_high_as_a_group_is_large():
     assert TABLE["write_quorum"].high == VOTERS_MAX
 
 
-@pytest.mark.slow
 def test_retry_with_an_idempotency_key_waits_again():
     async def scenario(world):
         world.follower().crash()
@@ -275,7 +268,6 @@ def test_failure_after_the_commit_never_claims_that_nothing_was_written(event):
     simulate(scenario)
 
 
-@pytest.mark.slow
 def test_wait_continues_at_the_new_leader():
     async def scenario(world):
         slow, leader = world.follower(), world.cluster.leader(ONE)
@@ -309,7 +301,7 @@ def test_wait_follows_a_shard_to_the_voters_of_its_new_group():
     simulate(scenario, nodes=6, groups=2)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_wait_ends_although_a_distant_voter_always_trails_other_writes():
     async def scenario(world):
         distant, leader = world.follower(), world.cluster.leader(ONE)
@@ -330,7 +322,6 @@ def test_wait_ends_although_a_distant_voter_always_trails_other_writes():
     simulate(scenario)
 
 
-@pytest.mark.slow
 def test_concurrent_writes_share_their_waits():
     async def scenario(world):
         calls = world.count_waits()
@@ -440,7 +431,6 @@ def test_wait_needs_a_majority_the_write_quorum_and_every_voter_that_is_in_sync(
             assert (stored >= report.required(index)) == is_over, report
 
 
-@pytest.mark.slow
 def test_write_quorum_between_a_majority_and_all_voters_is_a_lower_bound():
     async def scenario(world):
         leader = world.cluster.leader(ONE)
@@ -468,7 +458,6 @@ def test_learner_does_not_count_toward_the_write_quorum():
     simulate(scenario, nodes=4, learners={ONE: ["n3"]}, write_quorum=4)
 
 
-@pytest.mark.slow
 def test_voter_that_lost_its_data_does_not_count():
     async def scenario(world):
         core = world.cluster.leader(ONE).host.replicas[ONE].core
@@ -479,7 +468,6 @@ def test_voter_that_lost_its_data_does_not_count():
     simulate(scenario, write_quorum=3)
 
 
-@pytest.mark.slow
 def test_wait_covers_every_group_and_returns_the_lowest_count():
     async def scenario(world):
         keys = {gid: await world.key_of(gid) for gid in (ONE, TWO)}
@@ -497,7 +485,6 @@ def test_wait_covers_every_group_and_returns_the_lowest_count():
     simulate(scenario, nodes=6, groups=2, write_quorum=2)
 
 
-@pytest.mark.slow
 def test_write_and_wait_share_one_timeout():
     async def scenario(world):
         world.follower().crash()
@@ -523,7 +510,6 @@ def test_refused_wait_is_not_taken_for_an_older_version(code):
     simulate(scenario, nodes=1, replicas=1)
 
 
-@pytest.mark.slow
 def test_isolated_leader_confirms_nothing():
     async def scenario(world):
         cluster, old = world.cluster, world.cluster.leader(ONE)
@@ -544,7 +530,7 @@ async def lengthen_log(world, gid):
         await world.kv.put(key, "v")
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_wait_does_not_use_the_index_of_a_group_that_the_shard_has_left():
     async def scenario(world):
         key = await world.key_of(ONE)
@@ -564,7 +550,6 @@ def test_wait_does_not_use_the_index_of_a_group_that_the_shard_has_left():
     simulate(scenario, nodes=6, groups=2)
 
 
-@pytest.mark.slow
 def test_lag_is_measured_separately_for_each_group_of_a_leader():
     async def scenario(world):
         assert world.cluster.leader(ONE) is world.cluster.leader(TWO)
@@ -580,7 +565,6 @@ def test_lag_is_measured_separately_for_each_group_of_a_leader():
     simulate(scenario, groups=2)
 
 
-@pytest.mark.slow
 def test_shared_call_returns_in_time_for_the_shortest_timeout():
     async def scenario(world):
         world.stall(world.follower(), 0.5)

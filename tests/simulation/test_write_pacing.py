@@ -91,32 +91,30 @@ async def assert_paced(scene: Scene, load, slow: str = "n1 n2 n3") -> None:
     assert scene.pacing.node in slow.split() and scene.pacing.cause == "level0"
 
 
-@pytest.mark.slow
-@pytest.mark.smoke
 def test_a_load_neither_stops_the_disks_nor_delays_a_light_client() -> None:
     play(lambda scene: assert_paced(scene, scene.put_many()))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_without_pacing_the_same_load_times_out(monkeypatch) -> None:
     monkeypatch.setattr(WritePacer, "try_admit", lambda *_: True)
     with pytest.raises(OutcomeUnknown, match="timed out"):
         play(lambda scene: assert_paced(scene, scene.put_many()))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("slow", ["n1", "n3", "n2 n3"])
 def test_bulk_work_follows_the_slowest_replica(slow: str) -> None:
     play(lambda scene: assert_paced(scene, scene.put_many(), slow))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("slow", ["n1", "n2 n3"])
 def test_plain_puts_are_paced_for_the_leader_and_for_a_quorum(slow: str) -> None:
     play(lambda scene: assert_paced(scene, scene.plain_puts(), slow))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_follower_counts_in_full_while_the_quorum_needs_it() -> None:
     async def scenario(scene: Scene) -> None:
         scene.nodes["n2"].crash()
@@ -126,7 +124,7 @@ def test_a_follower_counts_in_full_while_the_quorum_needs_it() -> None:
     play(scenario)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_bulk_work_outlasts_its_default_timeout_and_pacing_then_ends() -> None:
     async def scenario(scene: Scene) -> None:
         scene.slow_down("n1 n2 n3", 100 * KIB, backlog=0.9)
@@ -140,7 +138,7 @@ def test_bulk_work_outlasts_its_default_timeout_and_pacing_then_ends() -> None:
     play(scenario)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_range_delete_pays_for_its_tombstones() -> None:
     async def scenario(scene: Scene) -> None:
         await scene.heavy.put_many({f"k{number}": b"" for number in range(1100)})
@@ -151,8 +149,6 @@ def test_a_range_delete_pays_for_its_tombstones() -> None:
     play(scenario)
 
 
-@pytest.mark.slow
-@pytest.mark.smoke
 def test_one_sick_follower_slows_bulk_work_only_for_a_while() -> None:
     async def scenario(scene: Scene) -> None:
         scene.slow_down("n3", 0, backlog=0.99)
@@ -164,7 +160,6 @@ def test_one_sick_follower_slows_bulk_work_only_for_a_while() -> None:
     play(scenario)
 
 
-@pytest.mark.slow
 def test_the_debt_of_a_dead_follower_is_forgotten() -> None:
     async def scenario(scene: Scene) -> None:
         scene.slow_down("n3", 0, backlog=0.99)
@@ -175,7 +170,7 @@ def test_the_debt_of_a_dead_follower_is_forgotten() -> None:
     play(scenario)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_leader_that_alone_cannot_compact_hands_over() -> None:
     async def scenario(scene: Scene) -> None:
         scene.slow_down("n1", 0, backlog=0.9)
@@ -186,8 +181,6 @@ def test_a_leader_that_alone_cannot_compact_hands_over() -> None:
     play(scenario)
 
 
-@pytest.mark.slow
-@pytest.mark.smoke
 def test_a_stopped_leader_does_not_hand_over_to_replicas_that_are_in_debt_too() -> None:
     async def scenario(scene: Scene) -> None:
         terms = scene.terms
@@ -200,7 +193,7 @@ def test_a_stopped_leader_does_not_hand_over_to_replicas_that_are_in_debt_too() 
     play(scenario)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_an_older_client_is_paced_with_replies_that_it_can_decode(monkeypatch) -> None:
     pace_frame, replies = StoreService._pace_frame, []
 
@@ -214,7 +207,6 @@ def test_an_older_client_is_paced_with_replies_that_it_can_decode(monkeypatch) -
     assert not any(reply.delay_ms for reply in replies)
 
 
-@pytest.mark.slow
 def test_a_transfer_waits_for_the_replicas_that_store_it_but_only_briefly() -> None:
     async def scenario(scene: Scene) -> None:
         host = scene.nodes["n1"].host
@@ -228,7 +220,7 @@ def test_a_transfer_waits_for_the_replicas_that_store_it_but_only_briefly() -> N
     play(scenario)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_small_calls_overtake_the_paced_writes_of_the_same_client() -> None:
     """The callers of a node's HTTP port, or of a gateway, share one client."""
 

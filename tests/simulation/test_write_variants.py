@@ -194,15 +194,8 @@ def tag_of(node: OneNode, shard: int) -> bytes:
     return b"{%b}" % node.keys(shard, 1)[0]
 
 
-@pytest.mark.smoke("optimistic transaction", "transaction in one shard")
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    "path",
-    [
-        pytest.param(path, id=name, marks=[pytest.mark.patches] * path.is_large)
-        for name, path in PATHS.items()
-    ],
-)
+@pytest.mark.long_except("transaction in one shard", "optimistic transaction")
+@pytest.mark.parametrize("path", PATHS.values(), ids=PATHS)
 @in_virtual_time
 async def test_every_write_variant_agrees_with_the_model(path: Path) -> None:
     async with one_node(1, 1, 2) as node:

@@ -24,7 +24,6 @@ from shardkv.protocol import commands
 from shardkv.protocol.command_codec import decode
 from shardkv.protocol.hinted_handoff import original_of
 from simulator.cluster import SimCluster
-from tests.support.seeds import some
 
 SHARDS = 4
 shard_of = SlotRouting(SHARDS)
@@ -190,8 +189,8 @@ def test_every_kind_of_write_survives_a_move(monkeypatch):
     assert tracked >= kinds - NOT_SENT - CHANGE_NO_ROW
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("number", some(range(ROUNDS - 1), quick=2))
+@pytest.mark.long
+@pytest.mark.parametrize("number", range(ROUNDS - 1))
 @pytest.mark.parametrize("gid", [SOURCE, DESTINATION], ids=["source", "destination"])
 def test_every_kind_of_write_survives_a_move_with_a_failover(gid, number, monkeypatch):
     run(move_while_writing(monkeypatch, (gid, number)))

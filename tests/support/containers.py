@@ -35,7 +35,7 @@ def require_tools(*more: str | Path) -> None:
     if os.geteuid() != 0:
         pytest.skip("only root may create network namespaces")
     if missing := [str(tool) for tool in (*TOOLS, *more) if shutil.which(tool) is None]:
-        pytest.fail(f"not installed: {', '.join(missing)}; see `make ci-chart` and .ci/run")
+        pytest.fail(f"not installed: {', '.join(missing)}; see .ci/deploy and .ci/run")
 
 
 def image_environment() -> dict[str, str]:

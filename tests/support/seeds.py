@@ -1,4 +1,4 @@
-"""Selects the subset of seeds or similar cases that `make verify` runs."""
+"""Selects the seeds or similar cases that `make test` runs."""
 
 from collections.abc import Iterable
 from typing import Any
@@ -6,22 +6,14 @@ from typing import Any
 import pytest
 
 
-def some(every: Iterable[Any], quick: int = 1) -> list[Any]:
-    """Return all cases for `parametrize`, with those after the first few marked `release`.
+def some(every: Iterable[Any], ordinary: int = 1) -> list[Any]:
+    """Return all cases for `parametrize`, with those after the first few marked `long`.
 
     A tuple is one case with several arguments.
     """
     return [
-        value if number < quick else pytest.param(*_row(value), marks=pytest.mark.release)
+        value if number < ordinary else pytest.param(*_row(value), marks=pytest.mark.long)
         for number, value in enumerate(every)
-    ]
-
-
-def release_except(every: Iterable[Any], *quick: Any) -> list[Any]:
-    """Return all cases for `parametrize`, marked `release` unless they are among `quick`."""
-    return [
-        value if value in quick else pytest.param(*_row(value), marks=pytest.mark.release)
-        for value in every
     ]
 
 

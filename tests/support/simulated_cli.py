@@ -52,9 +52,13 @@ class SimulatedCli:
 
     def run(self, line: str, status: int = 0):
         """Run a command, check its exit status, and return its `out` and `err`."""
-        found, output = run(shlex.split(line)), self._capsys.readouterr()
-        assert found == status and "bug in shardkv" not in output.err, (line, found, output)
-        check_status(shlex.split(line), found, *output)
+        return self.run_words(shlex.split(line), status)
+
+    def run_words(self, words: list[str], status: int = 0):
+        """Like `run`, without `shlex`, whose time is quadratic in the length of a word."""
+        found, output = run(words), self._capsys.readouterr()
+        assert found == status and "bug in shardkv" not in output.err, (words, found, output)
+        check_status(words, found, *output)
         return output
 
     def json(self, line: str, status: int = 0):

@@ -1,11 +1,11 @@
 """The pytest plugin with CI's rules for skips and retries, which `STRICT_TESTS=1` turns on.
 
-- A skipped test fails the run, unless its reason is in `EXPECTED_SKIPS`.
+- A skipped test fails the run, unless its reason is `NO_SUCH_FILE`.
 - A busy machine can make a test of real processes time out. If a run was complete, and its only
   failures were timeouts of tests marked `retryable`, a new process runs those tests once more. Its
   status becomes that of the run. The tests' IDs are appended to the file that `RETRY_LOG` names.
 
-`--retry-timeouts` makes that second attempt. The `*-again` make targets pass it too.
+`--retry-timeouts` makes that second attempt.
 """
 
 import asyncio
@@ -19,10 +19,8 @@ import pytest
 
 from tests.support.timeouts import WaitTimeout
 
-CANNOT_PATCH: Final = "compiled modules cannot be patched"
 NO_SUCH_FILE: Final = "the store has no such file in this state"
 """A generated case of `tests/file_operations` does not apply."""
-EXPECTED_SKIPS: Final = (CANNOT_PATCH, NO_SUCH_FILE)
 CACHE_KEY: Final = "shardkv/timeouts"
 
 
@@ -115,7 +113,7 @@ class Run:
             self._failures.append(report)
         elif report.skipped and self.is_strict:
             reason = "xfail" if hasattr(report, "wasxfail") else report.longrepr[2]
-            if not reason.endswith(EXPECTED_SKIPS):
+            if not reason.endswith(NO_SUCH_FILE):
                 self._skips[report.nodeid] = reason
 
     pytest_collectreport = pytest_runtest_logreport

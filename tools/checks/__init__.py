@@ -1,1 +1,1 @@
-"""The CI gate and the release check. `.ci/run` installs what they need and starts them."""
+"""The gate, the release check and the soak. `.ci/run` installs what they need and starts them."""

@@ -18,8 +18,8 @@ def tested_commit(root: Path) -> str | None:
     return subprocess.check_output(["git", "rev-parse", "HEAD"], cwd=root, text=True).strip()
 
 
-def has_passed(root: Path, commit: str | None, suite: str) -> bool:
-    return commit is not None and (root / DIRECTORY / commit / suite).exists()
+def has_passed(root: Path, commit: str, suite: str) -> bool:
+    return (root / DIRECTORY / commit / suite).exists()
 
 
 def save(root: Path, commit: str, suite: str, *, passed: bool) -> None:

@@ -1,129 +1,133 @@
-"""The suites of the gate, of the release check and of the nightly run."""
+"""The suites of the gate, of the release check and of the soak.
 
+They run in the environment of this process: `.venv`, or in the release check one with the wheel.
+"""
+
+import os
+import shlex
+import sys
+from collections.abc import Sequence
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Final
+
+_VENV: Final = shlex.quote(os.path.relpath(sys.prefix))
+_MAKE: Final = f"make --no-print-directory VENV={_VENV}"
+# These options keep the checkout from shadowing an installed wheel.
+_PYTHON: Final = f"{_VENV}/bin/python -P"
+_INSTALLED: Final = "-o pythonpath="
+_PYTEST: Final = f"{_PYTHON} -m pytest -q {_INSTALLED} --timeout 600 --slowest-files=15"
+_IN_PARALLEL: Final = "-n 3 --dist loadfile"
+_SIMULATOR: Final = f"{_PYTHON} -m simulator --jobs 2"
+_MUTANTS: Final = f"{_PYTHON} -m tests.scorecard.mistakes"
+_PREVIOUS_RELEASE: Final = "39f351b34"
+_RARE_FAULTS: Final = {
+    "death": 30,
+    "quorum-loss": 8,
+    "group-loss": 8,
+    "hinted-handoff": 15,
+    "rollback": 4,
+    "read-leases": 8,
+    "bulk": 8,
+    "ranges": 8,
+}
+"""The simulator's faults and workloads that run only on request, with the seconds of each run."""
 
 
 @dataclass(frozen=True)
 class Suite:
-    """A command that passes or fails as a whole.
+    """Commands that pass or fail as a whole.
 
     Attributes:
         name: The name in the summary and in the record.
-        command: The command line, which runs in the root of the checkout.
-        minutes: The approximate duration on two idle cores.
+        commands: Shell commands, which run in the root of the checkout.
         background: Whether the suite runs at a low priority beside the suites that follow it. Such
             a suite must not depend on real time.
     """
 
     name: str
-    command: str
-    minutes: int = 0
+    commands: Sequence[str]
     background: bool = False
 
 
-GATE: Final = (
-    Suite("static", "make translate lint --jobs=2", 1),
-    Suite("docs", "make docs", 1),
-    Suite("test", "make test PYTEST_ARGS=--slowest-files=20", 4),
-    Suite("gate-tests", "make gate-tests", 7),
-    Suite("timing-tests", "make timing-tests", 2),
-)
-
-_BENCH: Final = "tests/bench/"
-_LABS: Final = "tests/labs/"
-_PROCESSES: Final = "tests/processes/"
-_RESTARTS: Final = "tests/restarts/"
-_SIMULATION: Final = "tests/simulation/"
-_PROCEDURES: Final = tuple(
-    f"{_PROCESSES}test_{name}.py"
-    for name in (
-        "documented_procedures",
-        "broken_procedures",
-        "readme",
-        "deploy_then_protect",
-        "promotion",
-        "pytest_plugin",
-    )
-)
-"""The process tests that follow the manual."""
+def suites_by_mode(root: Path, seed: int) -> dict[str, list[Suite]]:
+    """Return the suites of each mode of `.ci/run`, in the order in which they start."""
+    return {
+        "gate": [*_every_commit(seed), *_long_tests(root, f"--slice=gate --slice-seed={seed}")],
+        "release": _release(root, seed),
+        "soak": _soak(root, seed),
+    }
 
 
-def _release_tests(*options: str, without: tuple[str, ...] = ()) -> str:
-    """Return a command for the `slow` and `release` tests that the gate does not run."""
-    ignored = [f"--ignore={path}" for path in without]
-    arguments = " ".join(["-m 'not (quick or gate or real)'", *options, *ignored])
-    return f'make release-tests PYTEST_ARGS="{arguments}"'
+def _every_commit(seed: int) -> list[Suite]:
+    rare_faults = [
+        f"{_SIMULATOR} --seeds {seed}..{seed + 1} --also {fault} --seconds {seconds}"
+        for fault, seconds in _RARE_FAULTS.items()
+    ]
+    corpus = f"{_SIMULATOR} --corpus tests/simulation/corpus.txt"
+    return [
+        Suite("docs", [f"{_MAKE} docs"], background=True),
+        Suite("lint", [f"{_MAKE} lint"]),
+        Suite("test", [f"{_MAKE} test PYTEST_ARGS='{_INSTALLED}'"]),
+        Suite("simulator", [f"{corpus} --seeds {seed}..{seed + 9}", *rare_faults], background=True),
+    ]
 
 
-_SHARE_FILES: Final = "--dist worksteal"
-_STARVED: Final = "RELEASE_SECONDS_MAX=7200"
-"""A background suite gets only the CPU time that the other suites leave."""
-_SOME_SEEDS: Final = (
-    "ALLOCATION_SEEDS=1..100 DRILL_SEEDS=1..500 ROBUSTNESS_SEEDS=1..75 SIGNAL_SEEDS=1..500"
-)
+def _long_tests(root: Path, selection: str) -> list[Suite]:
+    """Return the suites for a slice of `tests/support/slices.py`."""
+    files = sorted(root.glob("tests/**/test_*.py"))
+    timed = [str(file.relative_to(root)) for file in files if "mark.timing" in file.read_text()]
+    return [
+        Suite("long", [f"{_PYTEST} {selection} -m 'long and not timing' {_IN_PARALLEL}"]),
+        Suite("timing", [f"{_PYTEST} {selection} -m 'long and timing' {' '.join(timed)}"]),
+    ]
 
-RELEASE: Final = (
-    Suite("scorecard", f"make scorecard-check {_STARVED}", 10, background=True),
-    Suite("lint-others", "make lint-platforms ci-deploy", 3, background=True),
-    Suite(
-        "models",
-        f"make allocation drills robustness signals {_SOME_SEEDS}",
-        5,
-        background=True,
-    ),
-    Suite("simulate", f"make ci-sim {_STARVED}", 7, background=True),
-    Suite(
-        "some-sim",
-        _release_tests("--sample=4 --timeout=3600", _SHARE_FILES, _SIMULATION) + f" {_STARVED}",
-        7,
-        background=True,
-    ),
-    Suite("newest", ".ci/newest", 18),
-    Suite("oldest", ".ci/oldest", 4),
-    Suite("windows", ".ci/windows", 3),
-    Suite("web", "make ci-web", 12),
-    Suite("combined", "make combined", 9),
-    Suite("procedures", _release_tests(*_PROCEDURES), 17),
-    Suite("some-processes", _release_tests("--sample=2", _PROCESSES, without=_PROCEDURES), 12),
-    Suite(
-        "some-rest", _release_tests("--sample=4", "tests/", without=(_PROCESSES, _SIMULATION)), 8
-    ),
-    Suite("some-real", "make ci-real PYTEST_ARGS=--sample=3", 10),
-    Suite("depth", "make depth depth-other-binding --jobs=2", 14),
-)
-"""The suites that a release must pass beside those of the gate, in the order in which they start.
 
-`newest` begins with the compiled build, which leaves a core to the background suites. `depth` is
-last, because it leaves them none.
-"""
+def _release(root: Path, seed: int) -> list[Suite]:
+    """`depth` is last, because it leaves no CPU time to the background suites."""
+    other_systems = [
+        f"{_PYTHON} -m mypy --strict --platform darwin --cache-dir .mypy_cache/darwin",
+        f"{_PYTHON} -m tools.check_windows_types",
+    ]
+    mutants = f"{_MUTANTS} --changed-since {_PREVIOUS_RELEASE} --some 100"
+    return [
+        *_every_commit(seed),
+        Suite("other-lint", [*other_systems, ".ci/deploy"], background=True),
+        Suite("campaigns", _campaigns(repeat=1), background=True),
+        Suite("mutants", [f"{mutants} --seed {seed}"], background=True),
+        *_long_tests(root, f"--slice=release --slice-seed={seed}"),
+        Suite("oldest", [".ci/oldest"]),
+        Suite("bindings", [".ci/bindings"]),
+        Suite("windows", [".ci/windows"]),
+        Suite("web", [f'PYTHON="$PWD"/{_VENV}/bin/python web/ci.sh']),
+        Suite("combined", [f"{_PYTEST} -m long tests/combined"]),
+        Suite("depth", [f"DEPTH_SECONDS=120 {_PYTEST} -m long tests/depth"]),
+    ]
 
-NIGHTLY: Final = (
-    Suite("fast", "make ci-fast", 13),
-    Suite("install", "make ci-install", 5),
-    Suite("bindings", ".ci/bindings", 15),
-    Suite("macos", "make ci-macos", 7),
-    Suite("pythons", ".ci/pythons", 6),
-    Suite("mutants", "make mutants", 8),
-    Suite("allocation", "make allocation ALLOCATION_SEEDS=1..200", 2),
-    Suite("drills", "make drills", 4),
-    Suite("robustness", "make robustness ROBUSTNESS_SEEDS=1..300", 4),
-    Suite("signals", "make signals", 7),
-    Suite("programs", "make ci-programs", 6),
-    Suite("chart", "make ci-chart", 7),
-    Suite("processes", _release_tests(_PROCESSES, without=_PROCEDURES), 23),
-    Suite("simulations", _release_tests(_SHARE_FILES, _SIMULATION), 26),
-    Suite("restarts", _release_tests(_SHARE_FILES, _RESTARTS), 8),
-    Suite("labs", _release_tests(_LABS), 6),
-    Suite("bench-harness", _release_tests("-n 0", _BENCH), 5),
-    Suite(
-        "rest",
-        _release_tests("tests/", without=(_PROCESSES, _SIMULATION, _RESTARTS, _LABS, _BENCH))
-        + " RELEASE_SECONDS_MAX=10800",
-        25,
-    ),
-    Suite("real", "make ci-real", 30),
-    Suite("million", "make combined COMBINED_RECORDS=1000000 PYTEST_ARGS='-k test_records'", 20),
-    Suite("service", "make combined COMBINED_RECORDS=1000000 PYTEST_ARGS='-k test_service'", 20),
-)
-"""Everything that the release check samples or omits."""
+
+def _campaigns(repeat: int) -> list[str]:
+    """The seeds are fixed, and so many that the simulator requires its frequent probes."""
+    models = {"allocation": 100, "drills": 500, "robustness": 75, "signals": 500}
+    commands = [f"{_SIMULATOR} --seeds 1..{120 * repeat}"]
+    for fault, seconds in _RARE_FAULTS.items():
+        commands.append(f"{_SIMULATOR} --seeds 1..{25 * repeat} --also {fault} --seconds {seconds}")
+    for model, seeds in models.items():
+        commands.append(f"{_PYTHON} -m tests.{model} --seeds 1..{seeds * repeat} --jobs 2")
+    return commands
+
+
+def _soak(root: Path, seed: int) -> list[Suite]:
+    million = "COMBINED_RECORDS=1000000"
+    chart = f"{_PYTEST} -m long -n 2 --dist worksteal tests/deploy"
+    return [
+        *_long_tests(root, "--slice=soak"),
+        Suite("raft-plus", [f"{_PYTHON} -m labs run raft+ --jobs 2"]),
+        Suite("campaigns", [*_campaigns(repeat=4), f"{_SIMULATOR} --fresh --budget 600"]),
+        Suite("mutants", [f"{_MUTANTS} core --some 200 --seed {seed}"]),
+        Suite("install", [".ci/install"]),
+        Suite("programs", [".ci/programs"]),
+        Suite("chart", [".ci/deploy", chart]),
+        Suite("firefox", ["web/ci.sh firefox"]),
+        Suite("million", [f"{million} {_PYTEST} -m long tests/combined"]),
+        Suite("depth", [f"DEPTH_SEED={seed} {_PYTEST} -m long tests/depth"]),
+    ]

@@ -18,7 +18,7 @@ from labs.harness.kv_tests import (
 from tests.support.kv_lab import RunScenario
 
 EDITION = Edition.E2024
-pytestmark = pytest.mark.release  # `make test` runs the 2025 edition of this lab
+pytestmark = pytest.mark.long  # `make test` runs the 2025 edition of this lab
 
 
 def test_basic_4a(run_scenario: RunScenario) -> None:

@@ -11,7 +11,7 @@ from labs.harness.kv_tests import FaultOptions, many_strings, strings_speed
 from tests.support.kv_lab import RunScenario
 
 EDITION = Edition.E2024
-pytestmark = pytest.mark.release  # `make test` runs the 2025 edition of this lab
+pytestmark = pytest.mark.long  # `make test` runs the 2025 edition of this lab
 MAXRAFTSTATE = 1000
 SNAPSHOT_BYTES_MAX = 500
 

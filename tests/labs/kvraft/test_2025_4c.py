@@ -50,7 +50,7 @@ def test_snapshot_rpc_4c(run_scenario: RunScenario) -> None:
     run_scenario(scenario, servers=3, maxraftstate=MAXRAFTSTATE)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_snapshot_size_4c(run_scenario: RunScenario) -> None:
     """A snapshot holds only the current state, not its history."""
 
@@ -68,7 +68,7 @@ def test_snapshot_size_4c(run_scenario: RunScenario) -> None:
     run_scenario(scenario, servers=3, maxraftstate=MAXRAFTSTATE)
 
 
-@pytest.mark.release
+@pytest.mark.long
 def test_speed_4c(run_scenario: RunScenario) -> None:
     run_scenario(versioned_speed, servers=3, maxraftstate=MAXRAFTSTATE)
 
@@ -78,31 +78,31 @@ def test_snapshot_recover_4c(run_scenario: RunScenario) -> None:
     run_scenario(partial(many_versioned, plan=plan), maxraftstate=MAXRAFTSTATE)
 
 
-@pytest.mark.release
+@pytest.mark.long
 def test_snapshot_recover_many_clients_4c(run_scenario: RunScenario) -> None:
     plan = FaultOptions(clients=20, crash=True)
     run_scenario(partial(many_versioned, plan=plan), maxraftstate=MAXRAFTSTATE)
 
 
-@pytest.mark.release
+@pytest.mark.long
 def test_snapshot_unreliable_4c(run_scenario: RunScenario) -> None:
     plan = FaultOptions(clients=5)
     run_scenario(partial(many_versioned, plan=plan), reliable=False, maxraftstate=MAXRAFTSTATE)
 
 
-@pytest.mark.release
+@pytest.mark.long
 def test_snapshot_unreliable_recover_4c(run_scenario: RunScenario) -> None:
     plan = FaultOptions(clients=5, crash=True)
     run_scenario(partial(many_versioned, plan=plan), reliable=False, maxraftstate=MAXRAFTSTATE)
 
 
-@pytest.mark.release
+@pytest.mark.long
 def test_snapshot_unreliable_recover_concurrent_partition_4c(run_scenario: RunScenario) -> None:
     plan = FaultOptions(clients=5, crash=True, partitions=True)
     run_scenario(partial(many_versioned, plan=plan), reliable=False, maxraftstate=MAXRAFTSTATE)
 
 
-@pytest.mark.release
+@pytest.mark.long
 def test_snapshot_unreliable_recover_concurrent_partition_linearizable_4c(
     run_scenario: RunScenario,
 ) -> None:

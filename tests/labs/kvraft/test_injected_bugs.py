@@ -117,7 +117,7 @@ def answer_before_the_commit(patch: Patch) -> None:
 ALL_AT_ONCE = FaultOptions(clients=5, crash=True, partitions=True)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("sabotage", "edition", "scenario", "maxraftstate"),
     [
@@ -144,12 +144,11 @@ ALL_AT_ONCE = FaultOptions(clients=5, crash=True, partitions=True)
             forget_what_the_entry_has_written, Edition.E2025,
             partial(many_versioned, plan=FaultOptions(clients=5)), NEVER,
             id="commands of one entry do not see each other",
-            marks=pytest.mark.release,
         ),
         pytest.param(
             never_cut_a_log, Edition.E2024,
             partial(many_strings, plan=FaultOptions(clients=5)), MAXRAFTSTATE,
-            id="logs that grow for ever", marks=pytest.mark.release,
+            id="logs that grow for ever",
         ),
         pytest.param(
             answer_before_the_commit, Edition.E2024, strings_one_partition, NEVER,

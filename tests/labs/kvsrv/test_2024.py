@@ -21,7 +21,7 @@ from tests.support.kvsrv_lab import RunScenario
 from tests.support.memory import held_bytes
 
 EDITION = Edition.E2024
-pytestmark = pytest.mark.release  # `make test` runs the 2025 edition of this lab
+pytestmark = pytest.mark.long  # `make test` runs the 2025 edition of this lab
 MIB = 2**20
 LARGE_MIB = 10
 CLIENTS = 100_000

@@ -45,7 +45,7 @@ def test_put_concurrent_reliable(run_scenario: RunScenario) -> None:
     run_scenario(scenario)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_mem_put_many_clients_reliable(run_scenario: RunScenario) -> None:
     """The server keeps no per-client state."""
 

@@ -22,7 +22,7 @@ from labs.mapreduce.apps import APPS
 from labs.mapreduce.sequential import run_sequentially
 from tests.support.mapreduce import LIMIT_SECONDS, Job, sorted_lines, until
 
-pytestmark = [pytest.mark.xdist_group("processes"), pytest.mark.retryable]
+pytestmark = [pytest.mark.long, pytest.mark.xdist_group("processes"), pytest.mark.retryable]
 
 CRASH_LIMIT_SECONDS: Final = 120.0
 CRASH_SEED: Final = "285"
@@ -189,47 +189,39 @@ def outcome(request: pytest.FixtureRequest, running: dict[str, "Future[Any]"]) -
     return running[request.node.name].result()
 
 
-@pytest.mark.release
 def test_wc(outcome: Merged) -> None:
     """The word count output matches byte for byte."""
     assert len(outcome.truth) > 1_000
     assert outcome.result == outcome.truth
 
 
-@pytest.mark.release
 def test_indexer(outcome: Merged) -> None:
     assert len(outcome.truth) > 1_000
     assert outcome.result == outcome.truth
 
 
-@pytest.mark.release
-@pytest.mark.gate
 def test_map_parallelism(outcome: list[bytes]) -> None:
     """Both workers ran map tasks, and did so in parallel at some point."""
     assert len([line for line in outcome if line.startswith(b"times-")]) == 2
     assert [line for line in outcome if re.match(rb"parallel.* 2", line)] != []
 
 
-@pytest.mark.release
 def test_reduce_parallelism(outcome: list[bytes]) -> None:
     """At least two keys were reduced in parallel with another."""
     assert len([line for line in outcome if re.match(rb"[a-z] 2", line)]) >= 2
 
 
-@pytest.mark.release
 def test_job_count(outcome: list[bytes]) -> None:
     """Eight inputs take exactly eight map runs, although each run takes 2 to 5 s."""
     assert outcome == [b"a 8"]
 
 
-@pytest.mark.release
 def test_early_exit(outcome: Snapshots) -> None:
     """When the first process exits, the output is complete and final."""
     assert len(outcome.first) == len(texts.NAMES)
     assert outcome.first == outcome.last
 
 
-@pytest.mark.release
 @pytest.mark.timeout(CRASH_LIMIT_SECONDS + 30)
 def test_crash(outcome: Crashed) -> None:
     """The result is correct although workers crash and stall in Map and Reduce."""

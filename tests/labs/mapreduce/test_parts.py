@@ -166,7 +166,7 @@ def test_words_are_runs_of_letters_of_any_alphabet() -> None:
     assert words("Été 42nd it's ½жи_λ中") == ["Été", "nd", "it", "s", "жи", "λ中"]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_eight_input_texts_are_generated_deterministically(tmp_path: Path) -> None:
     names = texts.write_texts(tmp_path)
     contents = [(tmp_path / name).read_bytes() for name in names]

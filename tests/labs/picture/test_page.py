@@ -55,7 +55,7 @@ def run_raft(make: MakeRaft, recorder: Recorder | None, **given: Any) -> str:
     return repr(reported)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("whose", ["ours", "somebody else's"])
 def test_recording_does_not_change_the_run(whose: str) -> None:
     recorder = Recorder()

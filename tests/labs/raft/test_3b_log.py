@@ -181,7 +181,7 @@ def test_rejoin_3b(run_scenario: RunScenario) -> None:
     run_scenario(scenario, servers=3)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_backup_3b(run_scenario: RunScenario) -> None:
     """A leader backs up quickly over logs that differ in many entries."""
 

@@ -8,7 +8,6 @@ import pytest
 from labs.harness.edition import Edition, LabFailure
 from labs.harness.raft_cluster import ELECTION_SECONDS, RaftCluster
 from tests.support.raft_lab import RunScenario
-from tests.support.seeds import release_except
 
 
 def random_command(cluster: RaftCluster) -> int:
@@ -56,7 +55,7 @@ def test_persist1_3c(run_scenario: RunScenario) -> None:
     run_scenario(scenario, servers=3)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_persist2_3c(run_scenario: RunScenario) -> None:
     async def bring_back(cluster: RaftCluster, i: int) -> None:
         if cluster.edition is Edition.E2025:
@@ -89,7 +88,7 @@ def test_persist2_3c(run_scenario: RunScenario) -> None:
     run_scenario(scenario, servers=5)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_persist3_3c(run_scenario: RunScenario) -> None:
     """A partitioned leader and one follower crash; the leader restarts."""
 
@@ -179,7 +178,7 @@ async def run_figure_scenario(cluster: RaftCluster) -> None:
     await cluster.one(random_command(cluster), 5, retry=True)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_figure8_3c(run_scenario: RunScenario) -> None:
     """Figure 8: run the figure itself, then repeatedly crash leaders soon after they append."""
 
@@ -208,7 +207,7 @@ def test_figure8_3c(run_scenario: RunScenario) -> None:
     run_scenario(scenario, servers=5)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_unreliable_agree_3c(run_scenario: RunScenario) -> None:
     async def scenario(cluster: RaftCluster) -> None:
         background = []
@@ -224,10 +223,10 @@ def test_unreliable_agree_3c(run_scenario: RunScenario) -> None:
     run_scenario(scenario, servers=5, reliable=False)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     "edition",
-    release_except(Edition, Edition.E2025),
+    Edition,
     indirect=True,
     ids=lambda edition: edition.value,
 )
@@ -322,11 +321,11 @@ def churn(run_scenario: RunScenario, *, reliable: bool) -> None:
     run_scenario(scenario, servers=5, reliable=reliable)
 
 
-@pytest.mark.release
+@pytest.mark.long
 def test_reliable_churn_3c(run_scenario: RunScenario) -> None:
     churn(run_scenario, reliable=True)
 
 
-@pytest.mark.release
+@pytest.mark.long
 def test_unreliable_churn_3c(run_scenario: RunScenario) -> None:
     churn(run_scenario, reliable=False)

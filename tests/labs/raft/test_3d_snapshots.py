@@ -56,32 +56,32 @@ def snapshots_of_a_lagging_server(
     run_scenario(scenario, servers=3, reliable=reliable, snapshots=True)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_snapshot_basic_3d(run_scenario: RunScenario) -> None:
     snapshots_of_a_lagging_server(run_scenario, reliable=True)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_snapshot_install_3d(run_scenario: RunScenario) -> None:
     snapshots_of_a_lagging_server(run_scenario, reliable=True, disconnect=True)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_snapshot_install_unreliable_3d(run_scenario: RunScenario) -> None:
     snapshots_of_a_lagging_server(run_scenario, reliable=False, disconnect=True)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_snapshot_install_crash_3d(run_scenario: RunScenario) -> None:
     snapshots_of_a_lagging_server(run_scenario, reliable=True, crash=True)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_snapshot_install_un_crash_3d(run_scenario: RunScenario) -> None:
     snapshots_of_a_lagging_server(run_scenario, reliable=False, crash=True)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_snapshot_all_crash_3d(run_scenario: RunScenario, edition: Edition) -> None:
     """All servers crash and restart, from a snapshot and the tail of the log."""
 

@@ -148,13 +148,13 @@ def with_faults(seed: int) -> None:
     run(main(), seed=seed)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_correct_raft_under_faults_violates_no_invariant() -> None:
     for seed in range(5):
         with_faults(seed)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("sabotage", "caught_by"),
     [

@@ -34,7 +34,7 @@ def trace(seed: str) -> str:
     return repr(lines)
 
 
-@pytest.mark.release
+@pytest.mark.long
 def test_the_same_seed_is_the_same_run_in_a_new_process() -> None:
     here = trace("4711")
 
@@ -71,7 +71,7 @@ def test_the_environment_can_give_the_seed(monkeypatch: pytest.MonkeyPatch) -> N
     assert seed_of("test_x", Edition.E2024) == "7"
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_run_longer_than_the_limit_fails() -> None:
     async def main() -> None:
         cluster = RaftCluster(3, seed="1", edition=Edition.E2024, reliable=True, snapshots=False)

@@ -11,14 +11,14 @@ from labs.raft import Raft
 from tests.support.raft_lab import RunWithSeeds, Scenario
 
 QUICK_RUNS: Final = 2
-"""The runs per test of our own Raft in `make test`. `labs run raft+` and release tests run all."""
+"""The runs per test of our own Raft in `make test`. `labs run raft+` has all of them."""
 
 
 @pytest.fixture
 def run_with_seeds(request: pytest.FixtureRequest) -> RunWithSeeds:
     # The first run uses exactly the given seed, so that a replay starts with the failed run.
     first = seed_of(request.node.name.partition("[")[0], Edition.E2025)
-    is_quick = "not release" in request.config.getoption("markexpr")
+    is_quick = request.config.getoption("markexpr") == "not long"
 
     def run_with_seeds(
         scenario: Scenario, *, servers: int = 5, runs: int, snapshots: bool = False

@@ -15,7 +15,7 @@ def with_faults(plan: FaultPlan) -> Scenario:
     return scenario
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_late_votes(run_with_seeds: RunWithSeeds) -> None:
     """A vote counts only in the term in which it was requested."""
     run_with_seeds(
@@ -23,7 +23,7 @@ def test_late_votes(run_with_seeds: RunWithSeeds) -> None:
     )
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_late_appends(run_with_seeds: RunWithSeeds) -> None:
     """A follower's reply from an older term says nothing about its current log."""
     run_with_seeds(
@@ -35,13 +35,13 @@ def test_late_appends(run_with_seeds: RunWithSeeds) -> None:
     )
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_late_acknowledgement(run_with_seeds: RunWithSeeds) -> None:
     """The scripted version: a stale reply must not make two of five servers count as a majority."""
     run_with_seeds(extra_scenarios.late_acknowledgement, runs=2)
 
 
-@pytest.mark.release
+@pytest.mark.long
 def test_old_requests(run_with_seeds: RunWithSeeds) -> None:
     """A short, delayed append must not truncate the log, and one from an older term is rejected."""
     run_with_seeds(
@@ -49,7 +49,7 @@ def test_old_requests(run_with_seeds: RunWithSeeds) -> None:
     )
 
 
-@pytest.mark.release
+@pytest.mark.long
 def test_requests_twice(run_with_seeds: RunWithSeeds) -> None:
     """A duplicated request changes nothing."""
     run_with_seeds(
@@ -57,20 +57,20 @@ def test_requests_twice(run_with_seeds: RunWithSeeds) -> None:
     )
 
 
-@pytest.mark.release
+@pytest.mark.long
 def test_old_snapshots(run_with_seeds: RunWithSeeds) -> None:
     """A delayed, outdated snapshot must not roll a server back."""
     plan = FaultPlan(call_faults=extra_scenarios.old_requests, commands=0.2, pause=(0.5, 2.0))
     run_with_seeds(with_faults(plan), runs=6, snapshots=True)
 
 
-@pytest.mark.release
+@pytest.mark.long
 def test_split_votes(run_with_seeds: RunWithSeeds) -> None:
     """Seven servers lose each leader as soon as it is elected."""
     run_with_seeds(with_faults(FaultPlan(pause=(0.05, 0.4), leaders=0.9)), servers=7, runs=5)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_crashes_in_elections(run_with_seeds: RunWithSeeds) -> None:
     """A vote survives a crash of the voter."""
     run_with_seeds(extra_scenarios.crashes_in_elections, servers=3, runs=8)
@@ -81,7 +81,7 @@ def test_stale_candidate(run_with_seeds: RunWithSeeds) -> None:
     run_with_seeds(extra_scenarios.stale_candidate, runs=4)
 
 
-@pytest.mark.release
+@pytest.mark.long
 def test_laggards(run_with_seeds: RunWithSeeds) -> None:
     """Partitioned leaders gather entries that must be truncated, and followers lag far behind."""
     run_with_seeds(

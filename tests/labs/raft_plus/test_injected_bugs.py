@@ -8,10 +8,10 @@ from labs.harness.edition import IMPLEMENTATION_VARIABLE
 from tests.labs.raft_plus import test_extra_scenarios
 from tests.support.buggy_rafts import RIGHT, WRONG, BuggyRaft, write_variant
 from tests.support.raft_lab import RunWithSeeds
-from tests.support.seeds import some
+
+pytestmark = pytest.mark.long
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("wrong", WRONG, ids=[f"{one.id} {one.what}" for one in WRONG])
 def test_a_mistake_is_found(
     wrong: BuggyRaft, run_with_seeds: RunWithSeeds, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -24,8 +24,7 @@ def test_a_mistake_is_found(
     assert "replay: LAB_SEED=" in "".join(failure.value.__notes__)
 
 
-@pytest.mark.release
-@pytest.mark.parametrize("name", some(list(RIGHT)))
+@pytest.mark.parametrize("name", list(RIGHT))
 @pytest.mark.parametrize(
     "test", [name for name in vars(test_extra_scenarios) if name.startswith("test_")]
 )

@@ -142,7 +142,7 @@ def test_shutdown_4a(run_scenario: RunScenario) -> None:
     run_scenario(shut_down_under_load)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_restart_submit_4a(run_scenario: RunScenario) -> None:
     """Requests that were pending before a restart are not confused with those replayed after it."""
 

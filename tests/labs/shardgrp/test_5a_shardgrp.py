@@ -31,7 +31,7 @@ def test_init_query_5a(run_scenario: RunScenario) -> None:
     run_scenario(scenario, with_group1=False)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_static_one_shard_group_5a(run_scenario: RunScenario) -> None:
     """A clerk continues when the leader of the only group is shut down."""
 
@@ -57,7 +57,7 @@ async def join_one(cluster: ShardGroupsCluster) -> GroupId:
     return gid
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_join_basic_5a(run_scenario: RunScenario) -> None:
     """A group joins, and takes over its shards."""
 
@@ -74,7 +74,7 @@ def test_join_basic_5a(run_scenario: RunScenario) -> None:
     run_scenario(scenario)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_delete_basic_5a(run_scenario: RunScenario) -> None:
     """A group deletes the shards that have moved away."""
 
@@ -95,7 +95,7 @@ def test_delete_basic_5a(run_scenario: RunScenario) -> None:
     run_scenario(scenario, maxraftstate=MAXRAFTSTATE)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_join_leave_basic_5a(run_scenario: RunScenario) -> None:
     """A group leaves, and rejoins with its stored state."""
 
@@ -136,18 +136,18 @@ async def many_join_leave(cluster: ShardGroupsCluster) -> None:
     await values.check()
 
 
-@pytest.mark.release
+@pytest.mark.long
 def test_many_join_leave_reliable_5a(run_scenario: RunScenario) -> None:
     """Eight groups join and leave."""
     run_scenario(many_join_leave)
 
 
-@pytest.mark.release
+@pytest.mark.long
 def test_many_join_leave_unreliable_5a(run_scenario: RunScenario) -> None:
     run_scenario(many_join_leave, reliable=False)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_shutdown_5a(run_scenario: RunScenario) -> None:
     """All groups restart, and remember which shards they own."""
 
@@ -192,7 +192,7 @@ def keys_on(values: Values, config: ShardConfig, gids: Sequence[GroupId]) -> lis
     return keys
 
 
-@pytest.mark.release
+@pytest.mark.long
 def test_progress_join_5a(run_scenario: RunScenario) -> None:
     """Shards that do not move are served while other groups join and leave."""
 
@@ -262,21 +262,21 @@ async def putting(cluster: ShardGroupsCluster, clients: int) -> None:
     await cluster.put_meanwhile(clients, come_and_go, leisure=2 if clients > 1 else 1)
 
 
-@pytest.mark.release
+@pytest.mark.long
 def test_one_concurrent_clerk_reliable_5a(run_scenario: RunScenario) -> None:
     run_scenario(lambda cluster: putting(cluster, 1))
 
 
-@pytest.mark.release
+@pytest.mark.long
 def test_many_concurrent_clerk_reliable_5a(run_scenario: RunScenario) -> None:
     run_scenario(lambda cluster: putting(cluster, 10))
 
 
-@pytest.mark.release
+@pytest.mark.long
 def test_one_concurrent_clerk_unreliable_5a(run_scenario: RunScenario) -> None:
     run_scenario(lambda cluster: putting(cluster, 1), reliable=False)
 
 
-@pytest.mark.release
+@pytest.mark.long
 def test_many_concurrent_clerk_unreliable_5a(run_scenario: RunScenario) -> None:
     run_scenario(lambda cluster: putting(cluster, 10), reliable=False)

@@ -9,7 +9,7 @@ from labs.harness.shard_groups_cluster import ShardGroupsCluster
 from labs.shardcfg import GID1
 from tests.support.shard_groups_lab import RunScenario
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 STUCK_SECONDS = 2.0
 DONE_SECONDS = 2.0

@@ -7,7 +7,7 @@ import pytest
 from labs.harness.shard_groups_cluster import ShardGroupsCluster
 from tests.support.shard_groups_lab import RunScenario
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 CONTROLLERS = 4
 SECONDS = 2.0
@@ -100,21 +100,17 @@ async def with_clerks(cluster: ShardGroupsCluster, count: int) -> None:
     await cluster.put_meanwhile(CLIENTS, meanwhile, leisure=3)
 
 
-@pytest.mark.release
 def test_partition_recovery_reliable_no_clerk_5c(run_scenario: RunScenario) -> None:
     run_scenario(lambda cluster: without_clerks(cluster, ROUNDS_RELIABLE))
 
 
-@pytest.mark.release
 def test_partition_recovery_unreliable_no_clerk_5c(run_scenario: RunScenario) -> None:
     run_scenario(lambda cluster: without_clerks(cluster, ROUNDS_UNRELIABLE), reliable=False)
 
 
-@pytest.mark.release
 def test_partition_recovery_reliable_clerks_5c(run_scenario: RunScenario) -> None:
     run_scenario(lambda cluster: with_clerks(cluster, ROUNDS_RELIABLE))
 
 
-@pytest.mark.release
 def test_partition_recovery_unreliable_clerks_5c(run_scenario: RunScenario) -> None:
     run_scenario(lambda cluster: with_clerks(cluster, ROUNDS_UNRELIABLE), reliable=False)

@@ -107,7 +107,7 @@ def test_a_deposed_controller_is_told_so_by_every_call(run_scenario: RunScenario
     run_scenario(scenario)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_of_two_controllers_one_makes_a_configuration(run_scenario: RunScenario) -> None:
     """The loser does nothing, and both then see the winner's configuration."""
 
@@ -129,7 +129,7 @@ def test_of_two_controllers_one_makes_a_configuration(run_scenario: RunScenario)
     run_scenario(scenario)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("back", [False, True], ids=["to another group", "to the same group"])
 def test_shards_wait_where_they_are_while_there_is_no_group(
     run_scenario: RunScenario, back: bool
@@ -154,7 +154,7 @@ def test_shards_wait_where_they_are_while_there_is_no_group(
     run_scenario(scenario)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_new_group_may_come_under_the_gid_of_one_that_went(run_scenario: RunScenario) -> None:
     """The new group catches up without the history of the earlier group with that GID."""
 

@@ -11,6 +11,8 @@ from labrpc.sim.loop import run
 from labs.harness.shard_groups_cluster import ShardGroupsCluster
 from labs.harness.shard_kv_cluster import Model, ShardKVCluster
 
+pytestmark = pytest.mark.long
+
 
 def trace(seed: str) -> str:
     """Return the trace of runs with shard moves, message loss and crashes."""
@@ -48,7 +50,6 @@ def trace(seed: str) -> str:
     return repr(lines)
 
 
-@pytest.mark.release
 def test_the_same_seed_is_the_same_run_in_a_new_process() -> None:
     here = trace("4711")
 

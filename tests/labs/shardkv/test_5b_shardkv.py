@@ -22,7 +22,7 @@ from raft.types import GroupId
 from shardctrler.types import ShardId
 from tests.support.shard_lab import RunScenario
 
-pytestmark = pytest.mark.release  # `make test` runs the 2025 edition of this lab
+pytestmark = pytest.mark.long  # `make test` runs the 2025 edition of this lab
 
 KEYS = [str(number) for number in range(10)]
 QUIET_SECONDS = 2.0
@@ -147,7 +147,6 @@ def test_rejection_5a(run_scenario: RunScenario) -> None:
 # Movement
 
 
-@pytest.mark.gate
 def test_join_leave_5b(run_scenario: RunScenario) -> None:
     """Data moves in both directions, and is then served without its previous group."""
 

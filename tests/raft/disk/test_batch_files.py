@@ -73,8 +73,7 @@ def test_truncating_the_log_deletes_its_files_without_a_flush(tmp_path):
     asyncio.run(main())
 
 
-@pytest.mark.slow
-@pytest.mark.patches
+@pytest.mark.long
 def test_random_overwrites_keep_the_files_within_bounds(tmp_path, monkeypatch):
     monkeypatch.setattr(batch_index, "URGENT_DEAD_BYTES", 0)
     rng = Random(1)
@@ -96,7 +95,6 @@ def test_random_overwrites_keep_the_files_within_bounds(tmp_path, monkeypatch):
     asyncio.run(main())
 
 
-@pytest.mark.patches
 def test_slow_writer_does_not_accumulate_small_files(tmp_path, monkeypatch):
     monkeypatch.setattr(batch_index, "SMALL_FILES_MAX", 3)
 
@@ -127,7 +125,6 @@ def test_shard_sizes_and_dead_space_survive_a_restart(tmp_path):
     asyncio.run(main())
 
 
-@pytest.mark.patches
 def test_full_disk_frees_dead_files_and_copies_nothing(tmp_path, monkeypatch):
     async def main():
         async with database(tmp_path, rows(range(8)), rows(range(8, 16))) as disk:
@@ -217,7 +214,6 @@ def test_deleted_file_is_restored_while_it_is_open(tmp_path):
     asyncio.run(main())
 
 
-@pytest.mark.patches
 def test_few_files_stay_open_and_no_deleted_one(tmp_path, monkeypatch):
     monkeypatch.setattr(open_files, "FILES_MAX", 2)
 

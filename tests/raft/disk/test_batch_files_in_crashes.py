@@ -19,7 +19,8 @@ import pytest
 from raft.disk.large_values import batch_index
 from raft.disk.large_values.references import DIRECTORY, REFERENCE_PREFIX
 from tests.support.batch_files import ALL, open_disk, rewrite, settle
-from tests.support.seeds import some
+
+pytestmark = pytest.mark.long
 
 KEYS = 30
 
@@ -212,10 +213,8 @@ async def check_that_no_file_leaks(path: Path, is_log: bool) -> None:
     assert not list((path / DIRECTORY).iterdir())
 
 
-@pytest.mark.slow
-@pytest.mark.patches
 @pytest.mark.parametrize("is_log", [True, False], ids=["log", "data"])
-@pytest.mark.parametrize("seed", some(range(20)))
+@pytest.mark.parametrize("seed", range(20))
 def test_no_crash_or_rewrite_changes_a_value(tmp_path, monkeypatch, seed, is_log) -> None:
     rng, path = Random(seed), tmp_path / "live"
     monkeypatch.setattr(batch_index, "URGENT_DEAD_BYTES", 500)

@@ -31,8 +31,6 @@ from tests.support.batch_files import (
     store,
 )
 
-pytestmark = pytest.mark.patches
-
 
 def set_free_bytes(monkeypatch, free: int) -> None:
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=free))

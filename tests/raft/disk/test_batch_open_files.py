@@ -79,6 +79,5 @@ print(len(list(open_descriptors())) - before)
 """
 
 
-@pytest.mark.slow
 def test_forked_child_closes_the_files_and_its_parent_keeps_them():
     assert subprocess.check_output([sys.executable, "-c", FORK]).split() == [b"0", b"1"]

@@ -209,7 +209,6 @@ def test_rewrite_that_does_not_fit_waits_for_running_deletions(tmp_path, monkeyp
 
 
 @pytest.mark.parametrize("state", ["due", "flushed", "flushing", "failed", "full", "closing"])
-@pytest.mark.patches
 def test_low_space_starts_a_flush_only_if_that_can_free_a_file(tmp_path, state):
     async def main():
         async with database(tmp_path, rows([0, 1])) as disk:
@@ -276,7 +275,6 @@ def test_growth_is_announced_at_intervals_that_include_the_files(tmp_path, monke
     asyncio.run(main())
 
 
-@pytest.mark.patches
 def test_snapshot_keeps_a_file_that_is_written_while_it_is_taken(tmp_path):
     async def main():
         async with database(tmp_path) as disk:

@@ -43,7 +43,6 @@ def test_idle_time_does_not_delay_the_next_load() -> None:
     assert LoadDetector().record(32 * MIB, 1e6)
 
 
-@pytest.mark.patches
 @pytest.mark.parametrize(
     ("is_fast", "is_large", "value_bytes", "has_file"),
     [
@@ -77,7 +76,6 @@ def test_small_values_get_a_file_only_during_a_load_of_a_large_database(
     asyncio.run(main())
 
 
-@pytest.mark.patches
 def test_after_the_load_a_rewrite_keeps_small_values_in_a_file(tmp_path: Path, monkeypatch) -> None:
     """A rewrite reserves space for one copy. In LevelDB, the WAL and a table would need two."""
     monkeypatch.setattr(bulk_loads, "TABLE_BYTES_MIN", 0)

@@ -38,7 +38,6 @@ def test_level_0_is_measured_after_a_write_and_then_only_while_there_is_debt(tmp
     run(main())
 
 
-@pytest.mark.slow
 def test_a_memtable_that_fills_before_the_previous_one_is_flushed_is_debt(tmp_path: Path) -> None:
     async def main() -> None:
         disk, reported = LevelDB.create(tmp_path, LOG_OPTIONS), asyncio.Event()
@@ -54,7 +53,6 @@ def test_a_memtable_that_fills_before_the_previous_one_is_flushed_is_debt(tmp_pa
     asyncio.run(main())
 
 
-@pytest.mark.slow
 def test_debt_is_reported_while_the_writer_thread_is_blocked(tmp_path: Path) -> None:
     async def main() -> None:
         disk, reported, unblocked = LevelDB.create(tmp_path), asyncio.Event(), Event()
@@ -75,7 +73,6 @@ def test_debt_is_reported_while_the_writer_thread_is_blocked(tmp_path: Path) -> 
     asyncio.run(main())
 
 
-@pytest.mark.patches
 def test_a_manual_compaction_waits_for_a_pending_flush(tmp_path: Path, monkeypatch) -> None:
     unflushed, was_pending = tmp_path / "000001.log", []
     unflushed.touch()

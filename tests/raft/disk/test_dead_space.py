@@ -59,9 +59,7 @@ def test_the_table_listing_is_parsed() -> None:
     assert parse_tables(listing) == [Table(1, 99, b"a\0'", b"b\xff")]
 
 
-@pytest.mark.smoke("0-snappy")
-@pytest.mark.slow
-@pytest.mark.smoke("0-None", "0-snappy")
+@pytest.mark.long_except("0-None", "0-snappy")
 @pytest.mark.parametrize("compression", [None, "snappy"])
 @pytest.mark.parametrize("size", [0, 200, 1500])
 def test_live_rows_are_not_counted_as_dead_space(
@@ -76,7 +74,7 @@ def test_live_rows_are_not_counted_as_dead_space(
     asyncio.run(main())
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("compression", [None, "snappy"])
 @pytest.mark.parametrize(
     ("goes", "value"),

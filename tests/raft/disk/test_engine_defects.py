@@ -28,7 +28,7 @@ def test_a_created_database_no_longer_needs_its_first_manifest(tmp_path: Path) -
     assert (tmp_path / "CURRENT").read_text() == "MANIFEST-000002\n"
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("database", [node_directory.DATA_DATABASE, node_directory.LOG_DATABASE])
 @pytest.mark.parametrize("directory_exists", [False, True])
 def test_a_store_is_created_again_if_its_first_manifest_was_lost(
@@ -72,7 +72,6 @@ def test_a_reverse_scan_returns_its_only_row_if_that_is_the_lower_bound(tmp_path
     asyncio.run(main())
 
 
-@pytest.mark.slow
 def test_the_list_of_defects_names_tests_that_exist() -> None:
     named = set(re.findall(r"`(test_\w+)`", (ROOT / "docs/design/dependencies.md").read_text()))
     sources = "".join(file.read_text() for file in (ROOT / "tests").rglob("test_*.py"))

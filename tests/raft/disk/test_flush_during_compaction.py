@@ -11,6 +11,8 @@ from raft.disk.leveldb import LevelDB
 from raft.disk.state_rows import rows_prefix
 from raft.types import GroupId
 
+pytestmark = pytest.mark.long
+
 FIRST, MIDDLE, LAST = (rows_prefix(GroupId(gid), 0) for gid in (1, 2, 3))
 LONG_COMPACTION_ROWS = 200_000
 
@@ -20,7 +22,6 @@ async def add_table(disk: LevelDB, prefix: bytes, numbers: range) -> None:
     await disk.flush()
 
 
-@pytest.mark.slow
 def test_no_row_is_lost_if_a_flush_falls_between_the_tables_of_a_compaction(tmp_path: Path) -> None:
     async def main() -> None:
         disk = LevelDB.create(tmp_path)

@@ -86,7 +86,7 @@ def test_recreate_group_is_atomic_across_a_crash(turns: int) -> None:
     assert seen in ([True], [False])
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_in_flight_vote_is_promised_under_the_old_replica_id() -> None:
     """Otherwise a crash could leave a promise for the new ID and a log with only the old ID."""
     seen: dict[bool, int] = {True: 0, False: 0}

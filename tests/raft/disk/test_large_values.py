@@ -37,7 +37,6 @@ from raft.disk.records import (
 from raft.errors import DataUnusable, StorageFailed
 from raft.types import Entry, EntryKind, GroupId, Index, Term
 from tests.support.descriptors import open_descriptors
-from tests.support.seeds import some
 
 SHORT = LevelDBOptions(write_buffer_bytes=64 * 1024, large_bytes=100)
 """Store values of 100 bytes or more in files, so that a test can create many files."""
@@ -56,9 +55,9 @@ async def removed(disk: LevelDB) -> None:
         disk._large._remover = None
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("synced", [True, False], ids=["a log", "data"])
-@pytest.mark.parametrize("seed", some(range(6)))
+@pytest.mark.parametrize("seed", range(6))
 def test_random_reads_and_writes_match_a_dict(tmp_path: Path, seed: int, synced: bool) -> None:
     """Compare random writes with a plain dict, across snapshots, flushes and restarts."""
     rng = Random(seed)
@@ -186,7 +185,6 @@ def synced(monkeypatch: pytest.MonkeyPatch) -> Iterator[dict[int, int]]:
     yield found
 
 
-@pytest.mark.patches
 def test_value_file_is_durable_before_leveldb_references_it(
     tmp_path: Path, synced: dict[int, int]
 ) -> None:
@@ -324,7 +322,6 @@ def test_overwritten_value_file_is_kept_until_flush(tmp_path: Path) -> None:
     asyncio.run(main())
 
 
-@pytest.mark.patches
 def test_idle_store_removes_files_of_deleted_rows(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -534,7 +531,6 @@ def test_hard_link_does_not_pin_a_whole_batch_file(tmp_path: Path) -> None:
     asyncio.run(main())
 
 
-@pytest.mark.patches
 def test_link_lookup_is_cheap_for_values_with_same_suffix(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -597,7 +593,6 @@ def test_refused_database_reopens_after_repair(tmp_path: Path) -> None:
     asyncio.run(main())
 
 
-@pytest.mark.patches
 def test_failed_store_leaks_no_file_descriptors(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

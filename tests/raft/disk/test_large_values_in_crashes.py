@@ -126,7 +126,6 @@ def _after(rows: Rows, batch: list[tuple[bytes, bytes | None]]) -> Rows:
     return {key: value for key, value in changed.items() if last.get(key, value) is not None}
 
 
-@pytest.mark.patches
 @pytest.mark.parametrize("seed", some(range(12)))
 def test_no_crash_loses_a_large_value(
     tmp_path: Path, seed: int, monkeypatch: pytest.MonkeyPatch

@@ -83,7 +83,7 @@ def key_of(shard: int, number: int) -> bytes:
     return b"prefix of 16 byte %02d %06d" % (shard, number)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_space_is_reclaimed_after_long_delete_run(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -441,7 +441,6 @@ def test_flushed_rows_survive_without_wal(tmp_path: Path) -> None:
     asyncio.run(main())
 
 
-@pytest.mark.patches
 def test_leveldb_info_log_is_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Every flush adds to the info log, and a node may run for years."""
     monkeypatch.setattr(leveldb_files, "INFO_LOG_BYTES_MAX", 10_000)
@@ -604,7 +603,6 @@ def test_crash_recovers_a_prefix_of_write_batches(
     asyncio.run(main())
 
 
-@pytest.mark.patches
 def test_repeated_writes_to_a_row_are_coalesced(tmp_path: Path) -> None:
     """LevelDB receives a row once, however often it changed since the last flush."""
 
@@ -718,7 +716,7 @@ def test_point_reads_trigger_no_compaction_during_writes(
     asyncio.run(main())
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_missing_key_lookups_do_not_rescan_tombstones(
     tmp_path: Path,
 ) -> None:
@@ -821,7 +819,6 @@ asyncio.run(main())
 """
 
 
-@pytest.mark.patches
 @pytest.mark.parametrize("names", ["unnamed", "named"])
 @needs_linux("thread priorities")
 def test_only_compaction_thread_runs_at_low_priority(tmp_path: Path, names: str) -> None:
@@ -855,7 +852,7 @@ asyncio.run(main())
 """
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @needs_linux("thread priorities")
 def test_compaction_thread_runs_at_low_priority_before_the_first_flush(tmp_path: Path) -> None:
     ran = subprocess.run(
@@ -869,7 +866,6 @@ def test_compaction_thread_runs_at_low_priority_before_the_first_flush(tmp_path:
 # Batching syncs and flushes
 
 
-@pytest.mark.patches
 def test_syncs_are_batched_per_loop_iteration(tmp_path: Path) -> None:
     async def main() -> None:
         disk = LevelDB.create(tmp_path / "db", LOG_OPTIONS)
@@ -893,7 +889,6 @@ def test_syncs_are_batched_per_loop_iteration(tmp_path: Path) -> None:
     asyncio.run(main())
 
 
-@pytest.mark.patches
 def test_flush_that_writes_no_table_fails(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """LevelDB does not report a failure to open its next WAL. The flush must fail, or Raft logs
     would be compacted past rows that are in no table."""
@@ -934,7 +929,6 @@ def test_flush_that_writes_no_table_fails(tmp_path: Path, monkeypatch: pytest.Mo
     asyncio.run(main())
 
 
-@pytest.mark.patches
 def test_pending_flushes_are_coalesced(tmp_path: Path) -> None:
     async def main() -> None:
         disk = LevelDB.create(tmp_path / "db")
@@ -1027,7 +1021,6 @@ class Report:
         self.errors.append(error)
 
 
-@pytest.mark.patches
 def test_failed_sync_fails_all_later_operations(tmp_path: Path) -> None:
     """A failed sync is not retried, and no later write is acknowledged."""
 
@@ -1063,7 +1056,6 @@ def test_failed_sync_fails_all_later_operations(tmp_path: Path) -> None:
     asyncio.run(main())
 
 
-@pytest.mark.patches
 def test_failed_batch_stays_readable_and_handle_closes(
     tmp_path: Path,
 ) -> None:
@@ -1198,8 +1190,7 @@ def test_a_damaged_table_is_found_when_it_is_read(tmp_path: Path) -> None:
 # Slots
 
 
-@pytest.mark.smoke("the last-emptied-backwards")
-@pytest.mark.slow
+@pytest.mark.long_except("the last-emptied-backwards")
 @pytest.mark.parametrize("reverse", [False, True], ids=["forwards", "backwards"])
 @pytest.mark.parametrize("kept", [0, 4000], ids=["emptied", "cut"])
 @pytest.mark.parametrize("which", [0, 1, 2], ids=["the first", "the middle one", "the last"])
@@ -1269,7 +1260,7 @@ def test_close_releases_files_and_threads(tmp_path: Path) -> None:
     asyncio.run(main())
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_open_tables_hold_no_file_descriptors(tmp_path: Path) -> None:
     """LevelDB maps each table and closes it, so 1,000 tables fit the usual limit of 1,024 files."""
 

@@ -104,7 +104,7 @@ def test_simulated(shardkv_sim):
 """
 
 
-@pytest.mark.release
+@pytest.mark.long
 @pytest.mark.parametrize(
     "command", ["pytest -p no:schemathesis --shardkv-seeds 1", "labs run 3A initial"]
 )

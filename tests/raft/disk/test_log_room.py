@@ -13,7 +13,7 @@ from raft.disk.preallocation import PREALLOCATE_BYTES, WalPreallocator, newest_w
 from tests.support.storage import rows_in
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("size", [1_000, 10_000, 100_000, 3 * PREALLOCATE_BYTES])
 def test_writes_to_preallocated_wal_survive_reopen(tmp_path: Path, size: int) -> None:
     """Writes cross the end of the preallocated space, block boundaries and a switch of WAL."""
@@ -31,7 +31,7 @@ def test_writes_to_preallocated_wal_survive_reopen(tmp_path: Path, size: int) ->
     assert rows_in(tmp_path) == written
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_wal_file_is_extended_rarely(tmp_path: Path) -> None:
     """Each extension makes the next sync wait for the file system's journal."""
     lengths: dict[int, None] = {}

@@ -60,7 +60,7 @@ KEYS = st.binary(max_size=2)
 ROWS = st.dictionaries(KEYS, st.binary(max_size=3), max_size=12)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @given(
     ROWS,
     st.lists(st.tuples(KEYS, st.none() | st.binary(max_size=3)), max_size=12),

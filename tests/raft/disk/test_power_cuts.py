@@ -31,7 +31,6 @@ from raft.types import (
     SnapshotMeta,
     Term,
 )
-from tests.support.seeds import some
 from tests.support.storage import (
     G1,
     ONE_VOTER,
@@ -191,8 +190,8 @@ async def live(seed: object, crashes: int) -> LogWorkload:
     return workload
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("first_seed", some(range(0, 60, 10)))
+@pytest.mark.long
+@pytest.mark.parametrize("first_seed", range(0, 60, 10))
 def test_acknowledged_writes_survive_power_failures(first_seed: int) -> None:
     async def main() -> None:
         calls: Counter[str] = Counter()
@@ -253,7 +252,7 @@ async def install_and_cut(seed: int) -> str:
     return "acknowledged" if installed else "finished at the start"
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_snapshot_install_is_atomic_across_power_failures() -> None:
     """Safeguards C09 and C08: the rows and applied index switch together, and the log follows."""
 
@@ -273,7 +272,7 @@ async def run_until_error(error: type[BaseException], seeds: int = 40) -> None:
             await live(f"broken/{seed}", crashes=6)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_detects_promise_written_before_log_sync(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -317,7 +316,7 @@ def test_detects_truncated_suffix_left_on_disk(monkeypatch: pytest.MonkeyPatch) 
     run(run_until_error(DataUnusable))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_detects_overwriting_the_newest_promise_slot(monkeypatch: pytest.MonkeyPatch) -> None:
     """The newest valid promise must never be overwritten, so that it survives a torn write."""
     begin = PromiseWriter._start_write

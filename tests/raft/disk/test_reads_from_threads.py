@@ -157,7 +157,7 @@ for number in range(15):
 """
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_closing_under_reading_threads_does_not_crash(tmp_path: Path) -> None:
     program = [sys.executable, "-c", CLOSED_UNDER_READERS, str(tmp_path)]
 

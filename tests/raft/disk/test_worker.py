@@ -8,8 +8,9 @@ import pytest
 from raft.disk.worker import resolve_future
 from raft.errors import StorageFailed
 
+pytestmark = pytest.mark.long
 
-@pytest.mark.slow
+
 @pytest.mark.parametrize(
     ("error", "warnings"), [(StorageFailed("full"), 0), (ZeroDivisionError("a bug"), 1)]
 )

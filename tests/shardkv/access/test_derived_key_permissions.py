@@ -37,8 +37,7 @@ PREFIXES = sorted({key[:length] for key in KEYS for length in range(len(key) + 1
 GRANTS = [(), (b"",), (b"a/",), (b"b/",), (b"b",), (b"{",), (b"{a/1}",), (b"\0",), (b"\xff",)]
 
 
-@pytest.mark.smoke("(b'{',)")
-@pytest.mark.slow
+@pytest.mark.long_except("(b'{',)")
 @pytest.mark.parametrize("writes", GRANTS, ids=repr)
 def test_read_prefixes_do_not_affect_what_a_user_may_change(writes):
     def decisions(reads):

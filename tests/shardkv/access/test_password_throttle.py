@@ -98,8 +98,6 @@ def run_scenario(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
     return lambda scenario: run(main(scenario))
 
 
-@pytest.mark.smoke("node-stale1")
-@pytest.mark.slow
 @pytest.mark.parametrize("stale", [[OLD], ["short"], [OLD, NEXT, "short"]])
 def test_repeating_wrong_passwords_locks_nobody_out(
     run_scenario: RunScenario, stale: list[str]

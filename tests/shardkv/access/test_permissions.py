@@ -54,7 +54,7 @@ def test_malformed_token_parses_as_none(text: str) -> None:
     assert tokens.parse_token(text) is None
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_password_secret_is_normalized_and_salted_per_user() -> None:
     """Keyboards differ in how they compose letters, so Unicode normalization must not matter."""
     composed, taken_apart = "\u00fcber die Br\u00fccke", "u\u0308ber die Bru\u0308cke"

@@ -11,7 +11,6 @@ from shardkv.cluster.backup import ancestry, retention
 from simulator.node import CLUSTER
 from tests.support.simulated_cli import SimulatedCli, simulated_cli
 
-pytestmark = pytest.mark.slow
 URL = "local://history"
 LOST, NEW = CLUSTER.hex(), "ee" * 16
 BOTH_KINDS = pytest.mark.parametrize("words", ["nightly --keep 7", URL])
@@ -31,6 +30,7 @@ def replace_with_empty_cluster(cli: SimulatedCli, monkeypatch) -> None:
     cli.wait(asyncio.sleep(2))
 
 
+@pytest.mark.long
 @BOTH_KINDS
 def test_a_backup_of_another_cluster_warns_and_counts_its_keys(cli, monkeypatch, words) -> None:
     first = cli.run(f"backup {words}")
@@ -44,6 +44,7 @@ def test_a_backup_of_another_cluster_warns_and_counts_its_keys(cli, monkeypatch,
     assert re.search(f"{LOST}.* 12 keys", listing) and re.search(f"{NEW}.* 0 keys", listing)
 
 
+@pytest.mark.long
 @BOTH_KINDS
 def test_a_restored_cluster_is_backed_up_without_a_warning(cli, monkeypatch, words) -> None:
     cli.run(f"backup {words}")
@@ -57,6 +58,7 @@ def test_a_restored_cluster_is_backed_up_without_a_warning(cli, monkeypatch, wor
     assert "warning" not in cli.run(f"backup {words}").err
 
 
+@pytest.mark.long
 def test_every_reader_of_a_scheduled_backup_names_the_other_cluster(cli, monkeypatch) -> None:
     cli.run("backup nightly --keep 7")
     good = cli.json("backup nightly --keep 7")["backup"]

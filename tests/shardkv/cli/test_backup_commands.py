@@ -76,7 +76,7 @@ def recorded_times(cli: SimulatedCli) -> tuple[int, int]:
     return last_backup_time(directory), last_point_time(directory)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_point_has_the_writes_up_to_its_last_second_and_no_later_one(cli: SimulatedCli) -> None:
     written = {}
 
@@ -123,7 +123,6 @@ def test_every_form_of_at_selects_its_point(cli: SimulatedCli) -> None:
     assert not list(Path().glob("new*"))
 
 
-@pytest.mark.slow
 def test_a_listed_delete_is_undone_without_overwriting_newer_keys(cli: SimulatedCli) -> None:
     async def make_mistakes() -> None:
         await cli.kv.put_many({"user/1": "old", "user/2": "old", "x": "old"})
@@ -164,7 +163,6 @@ def test_a_restart_continues_a_series_only_under_a_lock(cli: SimulatedCli, place
             assert "another process" in cli.run(f"backup {place} --follow", 5).err
 
 
-@pytest.mark.slow
 def test_an_uploaded_point_equals_a_full_backup(cli: SimulatedCli, monkeypatch) -> None:
     monkeypatch.setattr(remote, "PART_BYTES", 500)
     monkeypatch.setattr(service, "CHUNK_BYTES_MAX", 300)
@@ -189,7 +187,6 @@ def test_an_uploaded_point_equals_a_full_backup(cli: SimulatedCli, monkeypatch) 
         assert [getattr(g, field) for g in point.groups] == [getattr(g, field) for g in full.groups]
 
 
-@pytest.mark.slow
 def test_ttls_count_down_in_a_backup_that_is_exported(cli: SimulatedCli, monkeypatch) -> None:
     cli.wait(cli.kv.put("{a} long", "", ttl=20))
     cli.wait(cli.kv.put("{a} short", "", ttl=3))
@@ -219,7 +216,7 @@ def test_a_backup_during_a_migration_has_every_key(cli: SimulatedCli) -> None:
     assert len(exported(cli, "full", "first")) == cli.json("backup verify full")["keys"] == 12
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("is_following", [False, True])
 def test_keep_days_keeps_the_start_of_its_window(cli: SimulatedCli, is_following: bool) -> None:
     for day, flag, left in (
@@ -238,7 +235,6 @@ def test_keep_days_keeps_the_start_of_its_window(cli: SimulatedCli, is_following
         assert [round((seconds(one["points"][0]) - EPOCH) / DAY, 2) for one in listed(cli)] == left
 
 
-@pytest.mark.slow
 def test_keep_leaves_the_newest_backups(cli: SimulatedCli) -> None:
     made = []
     for cli.clock_error in (0, DAY, 2 * DAY):
@@ -262,7 +258,7 @@ def test_a_backup_that_cannot_prune_succeeds_but_is_not_recorded(cli, monkeypatc
     assert recorded_times(cli) == before
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("place", ["full", URL])
 def test_rate_slows_a_backup_down_even_beyond_wait(cli: SimulatedCli, place: str) -> None:
     for key in "abc":
@@ -412,7 +408,6 @@ def change_manifest(backup: str, **changes) -> None:
     Path(backup, manifest.NAME).write_bytes(manifest.encode(changed))
 
 
-@pytest.mark.slow
 def test_a_staggered_backup_restores_but_not_as_one_instant(cli: SimulatedCli) -> None:
     cli.run("backup old")
     change_manifest("old", exact=False)
@@ -424,7 +419,6 @@ def test_a_staggered_backup_restores_but_not_as_one_instant(cli: SimulatedCli) -
     assert "not a point-in-time snapshot" in cli.run("backup verify old").out
 
 
-@pytest.mark.slow
 def test_a_restore_that_drops_a_setting_is_partial(cli: SimulatedCli) -> None:
     cli.run("backup newer")
     change_manifest("newer", settings={"from_a_later_version": ("true",)})
@@ -432,7 +426,7 @@ def test_a_restore_that_drops_a_setting_is_partial(cli: SimulatedCli) -> None:
     assert "NOT restored" in cli.run("restore newer --data new", 6).err
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("omitted", ["hinted writes", "settings"])
 def test_a_backup_that_lacks_something_is_partial_and_displaces_none(cli, omitted: str) -> None:
     cli.run("backup backups --keep 1")

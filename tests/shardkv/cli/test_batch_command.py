@@ -1,6 +1,7 @@
 """Tests that `batch`, `txn`, `add` and `merge` write what their command lines say, or nothing."""
 
 import itertools
+import json
 
 import pytest
 
@@ -23,7 +24,7 @@ WRITES = {
 }
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("command", ["txn", "batch"])
 def test_writes_are_applied_in_the_order_of_the_command_line(cli, command):
     kinds = [kind for kind in WRITES if command == "txn" or "--add" not in kind]
@@ -58,18 +59,17 @@ BATCHES = {
 }
 
 
-@pytest.mark.smoke("many shards")
-@pytest.mark.slow
+@pytest.mark.long_except("many shards")
 @pytest.mark.parametrize("name", BATCHES)
 def test_batch_is_applied_completely_or_not_at_all(cli, name):
     words = BATCHES[name].split()
 
-    refused = cli.run(f"batch {BATCHES[name]} --if-version {words[-2]} 7", status=1)
+    refused = cli.run_words(["batch", *words, "--if-version", words[-2], "7"], status=1)
     assert f"'{words[-2]}': the key is absent" in refused.err
     assert cli.wait(cli.kv.count("")) == 0
 
-    result = cli.json(f"batch {BATCHES[name]} --if-version {words[-2]} 0")
-    assert [write["key"] for write in result["operations"]] == words[::2]
+    applied = cli.run_words(["batch", *words, "--if-version", words[-2], "0", "--json"])
+    assert [write["key"] for write in json.loads(applied.out)["operations"]] == words[::2]
     assert cli.wait(cli.kv.count("")) == len(words) // 2
 
 

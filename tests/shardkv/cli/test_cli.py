@@ -358,7 +358,6 @@ def test_usage_error_prints_one_line_and_exits_2(
     assert not Path("d").exists()
 
 
-@pytest.mark.smoke("append k v", "ctl wait")
 @pytest.mark.parametrize(
     "command",
     [
@@ -397,10 +396,6 @@ def test_unreachable_cluster_exits_3_and_lists_each_endpoint(
     assert not Path("d").exists()
 
 
-@pytest.mark.smoke(
-    "-server DEAD -timeout=0.5s -consistency quorum put k v",
-    "-server DEAD -timeout=0.5s -consistency=one status",
-)
 @pytest.mark.parametrize(
     "arguments",
     [
@@ -435,7 +430,7 @@ def test_unknown_outcome_is_not_reported_as_a_rejection() -> None:
     assert failure.status == Exit.UNKNOWN and "outcome unknown" in failure.message
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("command", "status", "lines"),
     [
@@ -652,7 +647,7 @@ def test_wait_timeout_omits_the_cluster_down_hint() -> None:
     assert (waited.status, waited.code) == (silent.status, silent.code)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("here", [".", "data"])
 def test_stopped_local_cluster_error_suggests_shardkv_up(
     tmp_path: Path,
@@ -697,7 +692,7 @@ def test_node_help_shows_setting_defaults(
     assert "Address for client connections. --peer" in out
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_key_commands_import_grpc_lazily() -> None:
     """This halves the time that help and usage errors take."""
     program = "import shardkv.cli.keys, sys; sys.exit('grpc' in sys.modules)"

@@ -48,7 +48,6 @@ def read(file: Path) -> list[tuple[bytes, bytes]]:
         return [(row.key, row.value) for row in read_export(stream)]
 
 
-@pytest.mark.slow
 def test_export_round_trips_byte_for_byte(tmp_path: Path) -> None:
     rows = [(key, key[::-1]) for key in ODD] + [
         (b"empty", b""),
@@ -67,7 +66,6 @@ def test_empty_export_is_a_valid_file(tmp_path: Path) -> None:
     assert read(write(tmp_path / "out", [])) == []
 
 
-@pytest.mark.slow
 def test_import_writes_every_exported_row(tmp_path: Path) -> None:
     rows = [(key, b"value of " + key[:10]) for key in ODD[:-1]]
     file = write(tmp_path / "out", rows)

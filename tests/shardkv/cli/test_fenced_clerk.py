@@ -46,8 +46,6 @@ async def test_the_ttl_of_a_file_and_of_a_full_value_can_be_changed():
         assert not await kv.expire(b"absent", 600)
 
 
-@pytest.mark.smoke("{b}")
-@pytest.mark.slow
 @pytest.mark.parametrize("tag", [b"{job}", b"{a}", b"{b}"])
 @in_virtual_time
 async def test_the_largest_put_is_fenced(tag):
@@ -66,7 +64,7 @@ async def test_the_largest_put_is_fenced(tag):
         assert await node.kv.get(key) == FULL
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @in_virtual_time
 async def test_a_full_value_waits_for_feature_level_7():
     cluster = SimCluster(RngStreams("older"), nodes=3, groups=1, nshards=2)

@@ -46,7 +46,7 @@ def delay_target(cli: SimulatedCli, start: float, end: float, seconds: float) ->
     cli.loop.run_in_executor = delayed
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("seconds", [0.001, 0.5, 2])
 def test_sigterm_makes_a_last_point(cli: SimulatedCli, seconds: float) -> None:
     async def write_and_stop() -> None:
@@ -62,7 +62,7 @@ def test_sigterm_makes_a_last_point(cli: SimulatedCli, seconds: float) -> None:
     assert backup["keys"] == 13 and f"the last point is {backup['made']}" in log
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("start", [0, 0.1, 1])
 def test_sigterm_ends_a_backup_whose_target_hangs(cli: SimulatedCli, start: float) -> None:
     delay_target(cli, start, 1000, 1000)
@@ -74,7 +74,7 @@ def test_sigterm_ends_a_backup_whose_target_hangs(cli: SimulatedCli, start: floa
     assert cli.now() - began < 2 + 25
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("seconds", [17, 1000])
 def test_a_slow_write_is_awaited_and_a_hung_one_is_retried(cli, monkeypatch, seconds) -> None:
     monkeypatch.setattr(series_writer.Environment.call, "__defaults__", (18,))
@@ -87,8 +87,7 @@ def test_a_slow_write_is_awaited_and_a_hung_one_is_retried(cli, monkeypatch, sec
     cli.run("backup verify history")
 
 
-@pytest.mark.smoke("admin.status-PERMISSION_DENIED-may not operate-1-cluster denies access")
-@pytest.mark.slow
+@pytest.mark.long_except("admin.status-PERMISSION_DENIED-may not operate-1-cluster denies access")
 @pytest.mark.parametrize(
     ("only", "code", "reason", "status", "message"),
     [
@@ -115,7 +114,7 @@ def test_only_a_permanent_refusal_ends_the_backup(cli, only, code, reason, statu
     assert (cli.now() < began + 8) == (status != 3)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("suffix", ["Z.segment", ".rows"])
 @pytest.mark.parametrize(
     ("code", "message"), [(errno.EACCES, "denies access"), (errno.ENOENT, "is missing")]
@@ -134,8 +133,7 @@ def test_a_permanent_target_error_ends_the_backup(cli, monkeypatch, suffix, code
     assert f"the target {message}" in follow(cli, 30, 1, "history --every 1")
 
 
-@pytest.mark.smoke("<lambda>-group-1-*")
-@pytest.mark.slow
+@pytest.mark.long_except("<lambda>-group-1-*")
 @pytest.mark.parametrize("pattern", ["group-1-*", "00000002*"])
 @pytest.mark.parametrize("damage", [Path.unlink, lambda path: path.write_bytes(b"short")])
 def test_a_damaged_point_is_neither_recorded_nor_the_last(cli, monkeypatch, pattern, damage):
@@ -154,7 +152,6 @@ def test_a_damaged_point_is_neither_recorded_nor_the_last(cli, monkeypatch, patt
     assert cli.json("backup extract history new")["keys"] == 12
 
 
-@pytest.mark.slow
 def test_a_copied_series_is_not_continued(cli: SimulatedCli) -> None:
     follow(cli, 1)
     shutil.copytree("history", "copy")
@@ -167,7 +164,6 @@ def test_a_copied_series_is_not_continued(cli: SimulatedCli) -> None:
     cli.run("backup verify copy")
 
 
-@pytest.mark.slow
 def test_points_have_the_current_settings(cli: SimulatedCli) -> None:
     call, began = cli.scene.transport.call, cli.now()
 
@@ -182,7 +178,7 @@ def test_points_have_the_current_settings(cli: SimulatedCli) -> None:
     assert cli.json("backup extract history new")["settings"] == {"heal": ["true"]}
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("suffix", ["00000001-noted.segment", ".rows", "Z.segment"])
 def test_a_full_target_is_pruned(cli: SimulatedCli, monkeypatch, suffix: str) -> None:
     for cli.clock_error in range(0, 400_000, 100_000):
@@ -201,7 +197,7 @@ def test_a_full_target_is_pruned(cli: SimulatedCli, monkeypatch, suffix: str) ->
     assert f"pruned series {oldest.name}" in log and "delete its oldest" not in log
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("suffix", [".rows", "Z.segment"])
 def test_a_full_target_with_nothing_to_prune_gets_advice(cli, monkeypatch, suffix: str) -> None:
     create, began = LocalTarget.create, cli.now()
@@ -216,7 +212,7 @@ def test_a_full_target_with_nothing_to_prune_gets_advice(cli, monkeypatch, suffi
     assert follow(cli, 2, words="history --keep-days 1").count("delete its oldest series") == 1
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_successor_without_a_point_is_not_pruned(cli: SimulatedCli, monkeypatch) -> None:
     monkeypatch.setattr(follower, "SERIES_SECONDS", 1.0)
     monkeypatch.setattr(follower, "RECORD_SECONDS", 1.0)
@@ -235,7 +231,7 @@ def test_a_successor_without_a_point_is_not_pruned(cli: SimulatedCli, monkeypatc
     assert "File too large" in log and "pruned series" not in log
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(("seconds", "status"), [(22, 0), (1000, 3)])
 def test_sigterm_while_a_continued_series_is_read_names_the_last_point(cli, seconds, status):
     follow(cli, 1)
@@ -307,7 +303,6 @@ def test_the_target_is_opened_off_the_event_loop(cli: SimulatedCli) -> None:
     assert "in order to start" in follow(cli, 1, 3, "memory://history")
 
 
-@pytest.mark.slow
 def test_a_history_of_an_unrelated_cluster_gets_a_warning(cli: SimulatedCli, monkeypatch) -> None:
     assert "warning" not in follow(cli, 1)
     monkeypatch.setattr("tests.support.simulated_cli.CLUSTER", bytes(16))

@@ -17,8 +17,6 @@ from tests.support.limited_users import with_users
 from tests.support.simulated_cli import simulated_cli
 from tests.support.users import user
 
-pytestmark = pytest.mark.slow
-
 USERS = {f"u{n}": {"email": f"{n}@example.org", "team": n % 3} for n in range(30)}
 
 
@@ -49,6 +47,7 @@ def states(cli) -> list[tuple]:
     return [(each["fields"], each["state"]) for each in cli.json("indexes")["indexes"]]
 
 
+@pytest.mark.long
 def test_the_listing_has_every_index_with_its_entries_and_size(cli):
     cli.wait(cli.kv.view("{t}/").create_index("x"))
 
@@ -74,6 +73,7 @@ def test_the_listing_has_every_index_with_its_entries_and_size(cli):
     assert "index_size" not in cli.json("du first")
 
 
+@pytest.mark.long
 def test_an_unfinished_build_shows_its_progress_and_how_to_continue(cli, monkeypatch):
     monkeypatch.setattr(builds, "FIRST_STEP_KEYS", 2)
     with pytest.raises(Crash):
@@ -88,6 +88,7 @@ def test_an_unfinished_build_shows_its_progress_and_how_to_continue(cli, monkeyp
     assert states(cli)[2] == (["team"], "ready")
 
 
+@pytest.mark.long
 def test_lists_and_ignored_case_are_listed_advised_and_dropped(cli):
     with pytest.raises(Crash):
         cli.wait(cli.users.create_index("email", "tags[]", ignore_case="email", progress=crash))
@@ -101,6 +102,7 @@ def test_lists_and_ignored_case_are_listed_advised_and_dropped(cli):
     assert cli.json("indexes user/ --drop email --drop tags[] --yes") == {"dropped": True}
 
 
+@pytest.mark.long
 def test_a_drop_needs_confirmation_and_leaves_the_records(cli, monkeypatch):
     for answer, status in (("", 2), ("n\n", 1), ("y\n", 0)):
         assert len(states(cli)) == 2
@@ -131,6 +133,7 @@ def test_a_mistaken_drop_changes_nothing(cli, monkeypatch):
     assert len(states(cli)) == 2
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("options", ["--clean-up", "--drop email --unique"])
 def test_an_interrupted_drop_is_listed_and_can_be_finished(cli, monkeypatch, options):
     cli.wait(cli.users.drop_index("team", "email"))
@@ -145,6 +148,7 @@ def test_an_interrupted_drop_is_listed_and_can_be_finished(cli, monkeypatch, opt
     assert cli.wait(index_rows(cli.kv)) == []
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("prefix", [b"it's \\ a/", b"-dash/", b"\xff\n/", "é/".encode()])
 def test_the_advised_commands_work_for_any_prefix(cli, prefix):
     index = prefix, ("-a b", "c'"), True
@@ -156,6 +160,7 @@ def test_the_advised_commands_work_for_any_prefix(cli, prefix):
     assert len(states(cli)) == 2
 
 
+@pytest.mark.long
 def test_a_user_sees_only_the_indexes_of_prefixes_that_it_may_read():
     reader = user("reader", reads=[b"app/", b"user/1"])
 
@@ -195,6 +200,7 @@ def test_without_a_prefix_a_restricted_user_gets_its_own_indexes(cli, monkeypatc
     cli.run("indexes user/", 1)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("source", ["export/keys.jsonl", "files --prefix user/"])
 def test_an_import_undoes_a_swap_of_unique_values(cli, tmp_path, source):
     cli.run(f"export user/ {tmp_path}/export")
@@ -209,6 +215,7 @@ def test_an_import_undoes_a_swap_of_unique_values(cli, tmp_path, source):
     assert cli.wait(cli.users.get_many(USERS)) == USERS
 
 
+@pytest.mark.long
 def test_a_duplicate_stops_an_import_that_can_be_repeated(cli, tmp_path):
     rows = {f"user/new{n}": {"email": f"new{n}"} for n in range(20)}
     rows["user/new7"] = USERS["u3"]
@@ -236,6 +243,7 @@ def test_a_misfit_stops_an_import_without_the_advice_to_repeat_it(cli, tmp_path)
     assert "cannot index 'user/new', because its 'email'" in error and "again" not in error
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("source", ["", "--from {}/backup"])
 def test_no_entry_is_exported_and_an_import_verifies_them_in_batches(
     cli, tmp_path, monkeypatch, source

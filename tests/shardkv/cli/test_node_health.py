@@ -226,8 +226,6 @@ def test_small_cluster_fits_in_80_by_24() -> None:
     ]
 
 
-@pytest.mark.smoke("40-9")
-@pytest.mark.slow
 @pytest.mark.parametrize(("width", "height"), [(80, 24), (80, 16), (60, 12), (40, 9), (200, 60)])
 def test_rows_that_do_not_fit_are_shown_as_a_count(width: int, height: int) -> None:
     found = document(
@@ -267,8 +265,6 @@ def test_top_renders_a_cluster_with_unknown_state() -> None:
     assert "reads -/-" in text
 
 
-@pytest.mark.smoke("24-9")
-@pytest.mark.slow
 @pytest.mark.parametrize("missing", [2, 9])
 @pytest.mark.parametrize("height", [24, None])
 def test_outage_message_is_shown_in_full(height: int | None, missing: int) -> None:

@@ -12,7 +12,7 @@ import pytest
 from shardkv.cli.output import BROKEN_PIPE_STATUS
 from tests.support.platforms import needs_linux
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 DONE = """
 import contextlib, sys, types

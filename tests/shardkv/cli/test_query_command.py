@@ -13,8 +13,6 @@ from shardkv.records.lookups import Lookup
 from shardkv.records.tables import COLUMNS_MAX
 from tests.support.simulated_cli import simulated_cli
 
-pytestmark = pytest.mark.slow
-
 USERS = {
     "ada": {"name": "Ada", "tier": "gold", "id": 2**63 + 1, "address": {"city": "London"}},
     "bob": {"name": "Bob", "tier": "free", "id": -2, "address": None},

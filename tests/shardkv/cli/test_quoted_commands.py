@@ -169,7 +169,7 @@ def placeholders_match_any_type(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(click.ParamType, "__call__", unless_placeholder)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_every_command_in_a_message_parses() -> None:
     texts = {
         file: list(python_strings(file.read_text()))

@@ -49,7 +49,7 @@ def commands(group: click.Group = shardkv) -> Iterator[tuple[list[str], click.Co
             yield [name], command
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_every_long_option_works_with_one_dash_before_and_after_its_command() -> None:
     context = click.Context(shardkv, info_name="shardkv", **shardkv.context_settings)
     for path, command in commands():

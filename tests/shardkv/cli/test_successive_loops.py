@@ -35,7 +35,7 @@ for _ in range(50):
 """
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.retryable
 def test_late_grpc_events_print_no_traceback():
     async def scenario():

@@ -52,7 +52,7 @@ def test_other_text_is_unchanged(text: str) -> None:
     assert one_line(text, 2000) == text
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("url", URLS)
 def test_no_command_repeats_a_stray_or_invalid_url(url, capsys, monkeypatch, tmp_path) -> None:
     monkeypatch.chdir(tmp_path)
@@ -75,7 +75,7 @@ def test_no_command_repeats_a_stray_or_invalid_url(url, capsys, monkeypatch, tmp
         assert SECRET not in printed(capsys, *words), words
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("url", URLS)
 def test_no_variable_is_repeated_with_its_password(url, capsys, monkeypatch, tmp_path) -> None:
     monkeypatch.chdir(tmp_path)

@@ -66,7 +66,7 @@ def hold(cli, stack: ExitStack, kinds) -> None:
 
 def copies(interface, kind):
     is_quick = (interface, kind) == (CommandWithoutOptions, "shardkv")
-    return pytest.param(interface, kind, marks=[] if is_quick else [pytest.mark.slow])
+    return pytest.param(interface, kind, marks=[] if is_quick else [pytest.mark.long])
 
 
 @pytest.mark.parametrize(
@@ -85,7 +85,7 @@ def test_a_copy_behaves_like_the_original(interface, kind, tmp_path: Path, capsy
         cli.wait(assert_is_copy(cli.kv, kinds, has_lock=False))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("interface", [Python, Command])
 @pytest.mark.parametrize("kind", UNFIT)
 def test_a_prefix_is_copied_whole_or_the_export_fails(interface, kind, tmp_path: Path, capsys):
@@ -105,7 +105,7 @@ def test_a_prefix_is_copied_whole_or_the_export_fails(interface, kind, tmp_path:
         cli.wait(assert_is_copy(cli.kv, kinds, has_lock=False))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("interface", [Python, Command])
 def test_only_an_option_leaves_out_indexes_files_and_collections(interface, tmp_path: Path, capsys):
     with simulated_cli(capsys) as cli, ExitStack() as stack:
@@ -116,7 +116,7 @@ def test_only_an_option_leaves_out_indexes_files_and_collections(interface, tmp_
     assert keys == ["record/ada", "record/bob"]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("source", ["store", "backup"])
 def test_some_records_take_their_indexes_to_a_new_prefix(source, tmp_path: Path, capsys):
     with simulated_cli(capsys) as cli, ExitStack() as stack:
@@ -135,7 +135,6 @@ def test_some_records_take_their_indexes_to_a_new_prefix(source, tmp_path: Path,
             cli.wait(cli.kv.view("copy/record/").put("eve", RECORDS["ada"]))
 
 
-@pytest.mark.slow
 def test_an_import_writes_no_row_if_the_target_cannot_have_its_index(tmp_path: Path, capsys):
     with simulated_cli(capsys) as cli, ExitStack() as stack:
         hold(cli, stack, {"record"})

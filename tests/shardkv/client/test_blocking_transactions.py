@@ -34,7 +34,7 @@ from tests.support.fake_store import Fate
 from tests.support.socket_group import World
 from tests.support.wire import until
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 
 def keys_in(shard: int) -> list[bytes]:
@@ -167,7 +167,6 @@ def test_a_timeout_after_sending_is_an_unknown_outcome(world: World) -> None:
 # Interrupts, forks and threads
 
 
-@pytest.mark.release
 @pytest.mark.parametrize("moves", [False, True], ids=["one group", "split after routing"])
 def test_an_interrupt_at_any_line_applies_all_writes_or_none(world: World, moves: bool) -> None:
     lines: set[tuple[str, int]] = set()

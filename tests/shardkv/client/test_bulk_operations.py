@@ -15,7 +15,7 @@ def kv(tmp_path: Path) -> Iterator[shardkv.Store]:
         yield store
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_put_many_and_get_many_round_trip(kv: shardkv.Store) -> None:
     values = {f"k/{number}": str(number) for number in range(2_500)}
 
@@ -30,7 +30,6 @@ def test_put_many_and_get_many_round_trip(kv: shardkv.Store) -> None:
     )
 
 
-@pytest.mark.slow
 def test_put_many_writes_other_keys_if_one_is_rejected(kv: shardkv.Store) -> None:
     with pytest.raises(shardkv.InvalidArgument) as refused:
         kv.put_many({"a": "1", "": "no key", "b": "2"})
@@ -39,7 +38,6 @@ def test_put_many_writes_other_keys_if_one_is_rejected(kv: shardkv.Store) -> Non
     assert kv.get_many(["a", "b"]) == {"a": b"1", "b": b"2"}
 
 
-@pytest.mark.slow
 def test_get_many_accepts_a_generator_that_calls_the_store(kv: shardkv.Store) -> None:
     kv.put("a", "b")
     kv.put("b", "c")
@@ -55,7 +53,6 @@ def test_get_returns_default_for_missing_key(kv: shardkv.Store) -> None:
     assert kv.get("empty", b"0") == b"", "an empty value is not a missing key"
 
 
-@pytest.mark.slow
 def test_in_operator_reports_whether_key_exists(kv: shardkv.Store) -> None:
     kv.put("empty", "")
 
@@ -63,7 +60,6 @@ def test_in_operator_reports_whether_key_exists(kv: shardkv.Store) -> None:
     assert "nobody" not in kv
 
 
-@pytest.mark.slow
 def test_store_repr_shows_version_path_and_state(tmp_path: Path) -> None:
     place = tmp_path / "store"
     with shardkv.open(place) as store:
@@ -71,7 +67,6 @@ def test_store_repr_shows_version_path_and_state(tmp_path: Path) -> None:
     assert repr(store).endswith(", closed>")
 
 
-@pytest.mark.slow
 def test_async_store_can_be_awaited_and_closed_explicitly(tmp_path: Path) -> None:
     async def work() -> bytes | None:
         kept = await shardkv.aio.open(tmp_path / "store", shards=4)

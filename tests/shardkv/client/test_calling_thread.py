@@ -54,7 +54,7 @@ from tests.support.thread_handoffs import hand_offs
 from tests.support.wire import CLUSTER, until
 
 
-@pytest.fixture(params=[True, pytest.param(False, marks=pytest.mark.slow)], ids=["direct", "grpc"])
+@pytest.fixture(params=[True, pytest.param(False, marks=pytest.mark.long)], ids=["direct", "grpc"])
 def direct(request: pytest.FixtureRequest) -> bool:
     return request.param
 
@@ -87,7 +87,7 @@ async def silence() -> None:
 # The ordinary case
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.timing  # The measured speed of the link decides which thread sends a large value.
 def test_single_key_calls_need_no_hand_off_and_one_frame_each(world: World) -> None:
     kv, large = world.kv, bytes(VALUE_BYTES_MAX)
@@ -156,7 +156,7 @@ def test_the_calls_keep_the_signatures_of_the_clerk(name: str) -> None:
     assert getattr(Store, name).__doc__ == getattr(AsyncStore, name).__doc__
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_messages_of_every_size_around_the_length_prefixes_are_exact(world: World) -> None:
     """The heads of requests and replies are encoded by hand, and their lengths are varints."""
     for size in (*range(140), *range(16_330, 16_400), *range(65_480, 65_550), 1024 * 1024):
@@ -207,7 +207,7 @@ async def fail_internally() -> None:
     raise Refused("INTERNAL", "the handler failed")
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("fault", ["unknown", "internal", "silence", "shutdown", "move"])
 def test_ambiguous_write_is_retried_with_the_same_sequence_number(
     world: World, fault: str, monkeypatch: pytest.MonkeyPatch
@@ -354,8 +354,7 @@ def test_a_late_reply_does_not_answer_the_call_after_an_interrupted_one(
     assert len(set(world.numbers(b"log"))) == len(world.numbers(b"log")) == 2
 
 
-@pytest.mark.release
-@pytest.mark.patches
+@pytest.mark.long
 @pytest.mark.parametrize("path", ["calling thread", "engine"])
 def test_an_interrupt_at_any_line_leaves_the_client_correct_and_fast(
     world: World, path: str
@@ -459,7 +458,6 @@ def test_periodic_signals_do_not_extend_a_timeout(world: World) -> None:
     assert len(wait_for(lambda: world.numbers(b"k"), "the write reaches the node")) == 1
 
 
-@pytest.mark.patches
 def test_close_wakes_a_thread_that_waits_for_a_reply(world: World) -> None:
     sent = threading.Event()
 
@@ -487,7 +485,6 @@ def test_close_wakes_a_thread_that_waits_for_a_reply(world: World) -> None:
         world.kv.get("k")
 
 
-@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 def test_a_forked_child_neither_uses_nor_ends_the_connections_of_its_parent(world: World) -> None:
     pool = world.transport.blocking_pool()
@@ -604,7 +601,6 @@ def test_idle_connections_are_closed(world: World, monkeypatch: pytest.MonkeyPat
     wait_for(is_trimmed, "the end of the idle connection")
 
 
-@pytest.mark.slow
 def test_a_connection_to_the_wrong_node_is_not_used(world: World) -> None:
     address = world.nodes[0].address
     world.nodes[0].server.wire.address = "elsewhere:1"
@@ -616,7 +612,6 @@ def test_a_connection_to_the_wrong_node_is_not_used(world: World) -> None:
     assert world.transport.blocking_pool().borrow(address) is None
 
 
-@pytest.mark.slow
 def test_a_late_reply_to_the_first_attempt_is_accepted(world: World) -> None:
     was_retried = asyncio.Event()
 

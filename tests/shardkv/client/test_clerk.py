@@ -69,7 +69,7 @@ def mutations(frames: list[tuple[str, Frame]]) -> list[Mutation]:
 # What it answers
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_put_append_delete_and_get_round_trip() -> None:
     async def scenario(store: FakeStore, clerk: AsyncStore) -> list[object]:
         return [
@@ -287,7 +287,7 @@ def test_batch_is_applied_once_despite_network_faults(fate: Fate) -> None:
     with_clerk(scenario)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(10))
 def test_concurrent_batches_stay_atomic_under_random_faults(seed: int) -> None:
     """Even across shard migrations, both keys must contain every batch, in the same order."""
@@ -350,7 +350,6 @@ def test_concurrent_operations_share_one_frame_per_group() -> None:
     with_clerk(scenario)
 
 
-@pytest.mark.slow
 def test_frames_respect_operation_and_byte_limits() -> None:
     async def scenario(store: FakeStore, clerk: AsyncStore) -> None:
         small = [clerk.put(b"{tag}%d" % n, b"v") for n in range(1500)]
@@ -367,7 +366,6 @@ def test_frames_respect_operation_and_byte_limits() -> None:
     with_clerk(scenario)
 
 
-@pytest.mark.slow
 def test_reads_per_frame_shrink_while_replies_are_full() -> None:
     """The client must not resend all reads for every few that fit into a reply, and must batch them
     again once they all fit."""
@@ -530,7 +528,6 @@ def test_session_opened_for_cancelled_write_is_reused() -> None:
     with_clerk(scenario)
 
 
-@pytest.mark.slow
 def test_write_error_names_session_limit_when_table_is_full() -> None:
     async def scenario(store: FakeStore, clerk: AsyncStore) -> None:
         shard = store.routing(KEY)
@@ -601,8 +598,7 @@ def test_append_is_applied_once_despite_network_faults(fate: Fate) -> None:
     with_clerk(scenario)
 
 
-@pytest.mark.smoke("9")
-@pytest.mark.slow
+@pytest.mark.long_except("9")
 @pytest.mark.parametrize("seed", range(20))
 def test_concurrent_appends_apply_once_under_random_faults(seed: int) -> None:
     chance = Random(seed)

@@ -161,7 +161,7 @@ class Silent(FakeStore):
         return await super().call(to, method, body, timeout=timeout)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_expired_reads_queued_behind_live_ones_are_freed() -> None:
     """After timeouts, a frame carries only one read, so sending never reaches the expired reads
     further back in the queue."""

@@ -124,7 +124,6 @@ def with_session(clerk: AsyncStore, session: Any) -> list[Callable[[], Awaitable
     ]
 
 
-@pytest.mark.slow
 def test_token_passed_as_session_is_rejected_before_sending() -> None:
     """If the error surfaced only with the reply, the write would be applied, but every caller that
     shared the frame would be told that nothing was done."""
@@ -213,7 +212,7 @@ def test_write_retries_briefly_then_raises_disk_full() -> None:
     with_clerk(scenario, Answering(always(FailureReason.DISK_FULL)))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_write_waiting_on_full_disk_does_not_block_reads() -> None:
     """One client serves all of a node's callers, and one of them writes to a full disk."""
 
@@ -321,7 +320,6 @@ def test_write_abandoned_just_before_send_is_left_out_of_frame(which: int) -> No
     with_clerk(scenario)
 
 
-@pytest.mark.slow
 def test_expired_writes_queued_behind_a_live_one_are_freed() -> None:
     async def scenario(store: FakeStore, clerk: AsyncStore) -> None:
         await clerk.get(KEY)
@@ -511,7 +509,6 @@ class BusyGroups(FakeStore):
         return answer
 
 
-@pytest.mark.slow
 def test_frames_stay_well_batched_with_two_busy_groups() -> None:
     """200 callers each send their next request immediately. A frame costs a group as much as many
     operations do."""

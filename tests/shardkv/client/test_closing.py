@@ -35,7 +35,6 @@ def test_closing_an_awaited_store_releases_its_directory(tmp_path, method):
     asyncio.run(main())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("method", CLOSERS)
 def test_closing_inside_the_block_releases_the_directory_and_keeps_its_error(tmp_path, method):
     async def main():
@@ -48,7 +47,6 @@ def test_closing_inside_the_block_releases_the_directory_and_keeps_its_error(tmp
         asyncio.run(main())
 
 
-@pytest.mark.slow
 def test_a_concurrent_close_returns_only_when_the_directory_is_released(tmp_path):
     async def main():
         kv = await shardkv.aio.open(tmp_path, shards=1)
@@ -101,7 +99,6 @@ def test_listing_raises_if_another_thread_closes_the_store(filled):
         list(rows)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("closed", ["watch", "store"])
 def test_watch_loop_ends_if_another_thread_closes_it_during_the_listing(filled, closed):
     watch = filled.watch("key/", existing=True)
@@ -158,7 +155,7 @@ asyncio.run(main())
 """
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_watch_raises_if_its_store_closes_because_the_disk_failed(tmp_path):
     command = [sys.executable, "-c", WATCH_ON_A_FAILING_DISK, str(tmp_path / "store")]
     done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=60)

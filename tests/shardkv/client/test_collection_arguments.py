@@ -36,8 +36,6 @@ def store(tmp_path_factory: pytest.TempPathFactory) -> Iterator[shardkv.Store]:
         yield kv
 
 
-@pytest.mark.smoke("4")
-@pytest.mark.slow
 @pytest.mark.parametrize("call", range(len(CALLS)))
 def test_a_blocking_call_refuses_a_single_string(store: shardkv.Store, call: int) -> None:
     for given in SINGLES:

@@ -44,7 +44,7 @@ def shown(login: Login | None, to: str = NEAR, tls: Tls | None = None) -> bytes:
     return asyncio.run(ask())
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_credential_arguments_take_precedence_over_environment(tmp_path: Path) -> None:
     file = tmp_path / "web.token"
     file.write_text(WEB.token + "\n")

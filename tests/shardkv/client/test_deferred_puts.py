@@ -54,8 +54,7 @@ def test_an_import_moves_unique_values_between_records(kv, tmp_path, xs, order, 
     assert result.rows == COUNT and all(kv.remaining(key) for key, _ in records(xs))
 
 
-@pytest.mark.smoke("0")
-@pytest.mark.slow
+@pytest.mark.long_except("0")
 @pytest.mark.parametrize("seed", range(20))
 def test_an_import_rearranges_the_values_of_several_indexes(kv, tmp_path, seed):
     rng = Random(seed)
@@ -118,7 +117,7 @@ def test_a_later_row_replaces_one_that_was_deferred(kv, tmp_path, prefix):
     assert stored(kv) == records(range(100, 100 + COUNT))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_records_that_exceed_one_transaction_together_are_restored(kv, tmp_path, monkeypatch):
     monkeypatch.setattr(deferred_puts, "GROUP_ROWS", 20)
     kv.put_many(dict(records(range(20))))

@@ -61,7 +61,6 @@ async def node_of(cluster: bytes, *groups: kv.GroupStatus) -> AsyncIterator[Addr
         await transport.close()
 
 
-@pytest.mark.slow
 def test_a_new_client_knows_the_leaders_among_its_endpoints() -> None:
     def roles(*names: str) -> list[kv.GroupStatus]:
         return [kv.GroupStatus(gid=gid, role=name) for gid, name in enumerate(names)]
@@ -79,7 +78,6 @@ def test_a_new_client_knows_the_leaders_among_its_endpoints() -> None:
     run_steadily(scenario())
 
 
-@pytest.mark.slow
 def test_dead_addresses_are_skipped() -> None:
     async def scenario() -> None:
         async with node_of(ONE) as node:

@@ -6,8 +6,9 @@ import pytest
 
 import shardkv
 
+pytestmark = pytest.mark.long
 
-@pytest.mark.slow
+
 def test_expire_and_persist_change_ttl_but_not_version(tmp_path: Path) -> None:
     with shardkv.open(tmp_path / "store") as kv:
         version = kv.put("k", "v")

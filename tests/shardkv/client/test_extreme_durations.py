@@ -8,8 +8,7 @@ from shardkv.http.requests import json_ttl
 from tests.support.durations import EXTREMES, foreign_errors
 
 
-@pytest.mark.smoke("inf")
-@pytest.mark.slow
+@pytest.mark.long_except("inf")
 @pytest.mark.parametrize("size", [*EXTREMES][3:] + [*EXTREMES][:3])
 def test_no_call_raises_a_foreign_error(size):
     with shardkv.open(":memory:") as kv:

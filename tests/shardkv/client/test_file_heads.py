@@ -22,8 +22,6 @@ WRITES: dict[str, Callable[[shardkv.Store, bytes], Any]] = {
 }
 
 
-@pytest.mark.smoke("put_many", "txn append")
-@pytest.mark.slow
 @pytest.mark.parametrize("write", WRITES)
 def test_a_value_that_starts_like_a_file_head_is_rejected(write: str) -> None:
     with shardkv.open(":memory:") as kv:

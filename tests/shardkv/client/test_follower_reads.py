@@ -65,7 +65,6 @@ def world(monkeypatch: pytest.MonkeyPatch) -> Iterator[SaturatedWorld]:
         yield made
 
 
-@pytest.mark.slow
 def test_gets_use_both_members_until_the_saturation_ends(world: SaturatedWorld) -> None:
     world.until_served_by(b"follower")
     assert not any(frame.stale for frame in world.reads)
@@ -93,8 +92,7 @@ def test_writes_sessions_and_short_timeouts_stay_with_the_leader(world: Saturate
     assert len(world.reads) == before
 
 
-@pytest.mark.smoke("no reply")
-@pytest.mark.slow
+@pytest.mark.long_except("no reply")
 @pytest.mark.parametrize(
     ("result", "is_follower_at_fault"),
     [

@@ -161,7 +161,6 @@ def test_ttls_count_down_in_an_export(kv: shardkv.Store, tmp_path: Path, monkeyp
     assert left == {b"new/old/long": 3600, b"new/old/long file": 3600}
 
 
-@pytest.mark.slow
 def test_a_failed_write_says_which_lines_were_written(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -42,7 +42,7 @@ def package_graph(package: str) -> dict[str, set[str]]:
     return import_graph(sources)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_client_has_no_import_cycle() -> None:
     graph = package_graph("shardkv.client")
 
@@ -50,7 +50,7 @@ def test_the_client_has_no_import_cycle() -> None:
     TopologicalSorter(graph).prepare()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_http_api_has_no_import_cycle() -> None:
     graph = package_graph("shardkv.http")
 

@@ -41,8 +41,6 @@ def _read_without_threads(monkeypatch):
     monkeypatch.setattr(asyncio, "to_thread", call)
 
 
-@pytest.mark.smoke("2.0")
-@pytest.mark.slow
 @pytest.mark.parametrize("seconds", [0.001, USUAL, 2.0])
 def test_a_steady_import_never_pauses(seconds):
     assert max(pauses([seconds, 1.4 * seconds] * 10)) < 1e-6
@@ -58,7 +56,7 @@ def test_a_failover_costs_one_short_pause():
     assert sum(pauses([USUAL] * 5 + [9.0] + [USUAL] * 5)) == pytest.approx(PAUSE_SECONDS_MAX)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_lasting_slowdown_becomes_the_usual_pace():
     waits = pauses([USUAL] * BATCHES_REMEMBERED + [5 * USUAL] * BATCHES_REMEMBERED)
     assert waits[BATCHES_REMEMBERED] > 0

@@ -57,8 +57,6 @@ def handler(request: pytest.FixtureRequest) -> Iterator[None]:
     signal.signal(signal.SIGUSR1, before)
 
 
-@pytest.mark.smoke("object")
-@pytest.mark.slow
 @pytest.mark.usefixtures("handler")
 def test_a_view_does_not_report_a_signal_as_a_codec_error(kv: shardkv.Store) -> None:
     kv.put("view/key", "value")
@@ -112,7 +110,7 @@ for seconds in (-1, 30):
 """
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("library", ["gevent", "eventlet"])
 def test_a_green_thread_gets_its_own_deadline_while_it_waits(library: str) -> None:
     subprocess.run([sys.executable, "-c", GREEN, library], timeout=60, check=True)

@@ -117,8 +117,7 @@ async def versions(kv: aio.Store) -> dict[bytes, int]:
     return {row.key: row.version async for row in kv.list()}
 
 
-@pytest.mark.smoke("q-csv-legacy_list")
-@pytest.mark.slow
+@pytest.mark.long_except("q-csv-legacy_list")
 @any_list
 @binary_formats
 @pytest.mark.parametrize("prefix", [b"", b"q"])
@@ -133,8 +132,7 @@ async def test_an_export_has_its_large_collections(
     assert await items_of(kv, b"new/q") == await items_of(kv, "new/qé".encode()) == ITEMS
 
 
-@pytest.mark.smoke("one-shardkv-legacy_list")
-@pytest.mark.slow
+@pytest.mark.long_except("one-shardkv-legacy_list")
 @any_list
 @binary_formats
 @pytest.mark.parametrize("lost", ["all", "one"])
@@ -155,7 +153,7 @@ async def test_a_head_without_all_its_segments_fails_an_import_of_the_other_keys
     assert await versions(kv) == before | {b"a": (await kv.get_row("a")).version}
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @any_list
 @binary_formats
 @pytest.mark.parametrize("prefix", [b"", b"copy/"])
@@ -275,7 +273,6 @@ async def test_siblings_stay_with_their_key(kv: aio.Store, tmp_path: Path, kind:
         await kv.import_file(path, "}")
 
 
-@pytest.mark.slow
 @binary_formats
 @on_store
 async def test_the_rows_of_a_file_are_not_transferred_separately(
@@ -294,8 +291,7 @@ async def test_the_rows_of_a_file_are_not_transferred_separately(
         assert await source.read() == b"x" * 20_000
 
 
-@pytest.mark.smoke("19")
-@pytest.mark.slow
+@pytest.mark.long_except("19")
 @pytest.mark.parametrize("seed", range(20))
 def test_the_segments_of_an_old_list_are_those_that_the_gateway_reads(seed: int) -> None:
     rng, effects = Random(seed), [("LHOME", HOME, b"q", 0), ("RPIECES", 0, 1, 9, 1, 0, 4)]
@@ -314,7 +310,6 @@ def test_the_segments_of_an_old_list_are_those_that_the_gateway_reads(seed: int)
         assert set(head.children()) == {child.number for child in children} - {None}
 
 
-@pytest.mark.slow
 @on_store
 async def test_an_export_has_only_the_segments_that_its_heads_need(
     kv: aio.Store, tmp_path: Path

@@ -13,7 +13,6 @@ from shardkv.store.async_store import AsyncStore
 from tests.support.wire import CLUSTER, SOON, echo, run, server
 
 
-@pytest.mark.slow
 def test_client_over_connection_limit_gets_error_naming_the_limit() -> None:
     async def scenario() -> None:
         limits = PortLimits(connections_max=1, reserved_connections=4)

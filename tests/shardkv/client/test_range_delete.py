@@ -22,7 +22,6 @@ def keys_of(kv: shardkv.Store) -> list[bytes]:
     return [row.key for row in kv.list()]
 
 
-@pytest.mark.slow
 def test_a_prefix_is_deleted_in_steps_and_its_neighbors_remain(kv: shardkv.Store) -> None:
     kv.put_many(dict.fromkeys(["user", "user0", *[f"user/{n}" for n in range(700)]], "v"))
     totals: list[int] = []
@@ -34,8 +33,6 @@ def test_a_prefix_is_deleted_in_steps_and_its_neighbors_remain(kv: shardkv.Store
     assert kv.delete_prefix("user/") == 0
 
 
-@pytest.mark.smoke("d-a-abcd")
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("start", "end", "left"),
     [("b", "d", "ad"), ("", "c", "cd"), ("c", None, "ab"), ("c", "c", "abcd"), ("d", "a", "abcd"),
@@ -50,7 +47,6 @@ def test_a_range_includes_its_start_and_excludes_its_end(
     assert b"".join(keys_of(kv)) == left.encode()
 
 
-@pytest.mark.slow
 def test_long_and_binary_keys_and_large_values_are_deleted(kv: shardkv.Store) -> None:
     kv.put_many({b"\xff" * 4094 + bytes([0, n]): "v" for n in range(50)})
     kv.put_many({b"\xff\0%d" % n: bytes(200_000) for n in range(6)})
@@ -72,7 +68,6 @@ def test_deleting_everything_needs_the_flag(kv: shardkv.Store) -> None:
     assert kv.delete_prefix("", all_keys=True) == 1
 
 
-@pytest.mark.slow
 def test_locks_and_file_chunks_survive_and_a_file_counts_once(kv: shardkv.Store) -> None:
     content = bytes(600_000)
     with kv.files.open("video", "wb") as file:

@@ -38,7 +38,7 @@ async def times_out(message: str) -> AsyncIterator[None]:
     assert loop.time() >= started + TIMEOUT
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("call", ["expire", "persist"])
 def test_ttl_change_times_out_if_the_key_is_always_overwritten(
     call: str, monkeypatch: pytest.MonkeyPatch
@@ -64,7 +64,7 @@ def test_ttl_change_times_out_if_the_key_is_always_overwritten(
     run(main(), seed=1)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_delete_many_below_level_9_times_out_if_the_key_is_always_created_and_deleted(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -89,7 +89,6 @@ def test_delete_many_below_level_9_times_out_if_the_key_is_always_created_and_de
     run(main(), seed=1)
 
 
-@pytest.mark.slow
 def test_cache_miss_times_out_while_it_waits_for_another_callers_read(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -114,7 +113,7 @@ def test_cache_miss_times_out_while_it_waits_for_another_callers_read(
     run(main(), seed=1)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_file_delete_times_out_if_the_file_is_always_replaced(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

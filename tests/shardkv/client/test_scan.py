@@ -167,7 +167,6 @@ def test_scan_returns_each_row_once_in_order_for_any_page_size(seed: int) -> Non
     run_scenario(scenario)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
 def test_scan_has_no_duplicates_when_shard_cursors_differ(seed: int) -> None:
     """Shards with different cursors share a request, and its reply may end before some of those

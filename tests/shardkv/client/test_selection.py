@@ -24,7 +24,6 @@ def test_the_scope_is_the_longest_prefix_of_the_range(
     assert select(prefix, start, end).scope == scope
 
 
-@pytest.mark.slow
 def test_the_scope_covers_every_selected_key() -> None:
     words = [bytes(word) for size in range(4) for word in product(b"\0\xfe\xff", repeat=size)]
     for prefix, start, end in product(words[:4], words, [None, *words]):

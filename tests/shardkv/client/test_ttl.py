@@ -31,8 +31,6 @@ def passing(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[float]]:
     yield ahead
 
 
-@pytest.mark.slow
-@pytest.mark.patches
 def test_latest_write_determines_ttl(tmp_path: Path, passing: list[float]) -> None:
     with shardkv.open(tmp_path / "store") as kv:
         assert kv.put("session", "Ada", ttl=3600) == 1
@@ -55,8 +53,7 @@ def test_latest_write_determines_ttl(tmp_path: Path, passing: list[float]) -> No
         assert left is not None and 0.49 * DAY < left < 0.51 * DAY
 
 
-@pytest.mark.slow
-@pytest.mark.patches
+@pytest.mark.long
 def test_ttl_elapses_while_store_is_closed(tmp_path: Path, passing: list[float]) -> None:
     with shardkv.open(tmp_path / "store") as kv:
         kv.put("week", "x", ttl=7 * DAY)
@@ -67,8 +64,6 @@ def test_ttl_elapses_while_store_is_closed(tmp_path: Path, passing: list[float])
             kv.put("other", str(day), ttl=3600)
 
 
-@pytest.mark.slow
-@pytest.mark.patches
 def test_wall_clock_set_back_expires_no_keys(tmp_path: Path, passing: list[float]) -> None:
     with shardkv.open(tmp_path / "store") as kv:
         kv.put("k", "v", ttl=100)
@@ -90,7 +85,7 @@ def test_idempotent_write_with_ttl_is_applied_once(tmp_path: Path) -> None:
         assert kv.get("k1") is None
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     "ttl", [0, 0.0009, -5, math.nan, math.inf, 3651 * DAY, "60", b"60", True, [60]]
 )
@@ -129,7 +124,7 @@ def test_lease_deletes_keys_on_exit_and_reports_lost_keys(tmp_path: Path) -> Non
                 kv.lease(ttl)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_lease_detects_overwritten_or_deleted_key(tmp_path: Path) -> None:
     with shardkv.open(tmp_path / "store") as kv, kv.lease(ttl=5) as here:
         here.put("boss", "me")
@@ -143,7 +138,6 @@ def test_lease_detects_overwritten_or_deleted_key(tmp_path: Path) -> None:
     assert here.lost.is_set()
 
 
-@pytest.mark.patches
 def test_write_with_keep_preserves_existing_ttl(tmp_path: Path, passing: list[float]) -> None:
     """This holds for every kind of write, so that a one-minute counter expires after one minute."""
     with shardkv.open(tmp_path / "store") as kv:

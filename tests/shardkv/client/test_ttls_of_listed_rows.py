@@ -16,7 +16,6 @@ from shardkv.transfer.row_export import with_ttls
 from simulator.cluster import SimCluster
 
 
-@pytest.mark.slow
 def test_keys_with_a_ttl_are_identified() -> None:
     async def main() -> None:
         async with aio.open(":memory:") as kv:
@@ -31,7 +30,7 @@ def test_keys_with_a_ttl_are_identified() -> None:
     asyncio.run(main())
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(("ttl", "rows"), [(None, LIST_ROWS_MAX), (60, PAGE_ROWS_MAX)])
 def test_a_page_is_smaller_only_if_its_rows_need_lookups(ttl, rows, monkeypatch) -> None:
     scan_page, sizes = listing.scan_page, []
@@ -69,7 +68,6 @@ def test_a_key_that_changes_after_it_was_listed_is_not_exported_as_permanent() -
     asyncio.run(main())
 
 
-@pytest.mark.slow
 def test_the_listing_marks_permanent_keys() -> None:
     async def main() -> None:
         cluster = SimCluster(RngStreams("marks"), nodes=3, groups=2, nshards=4)

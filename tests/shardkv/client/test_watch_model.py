@@ -252,8 +252,6 @@ class ReadBarrierIsSkipped(World):
         return super().answer(place, barrier=False)
 
 
-@pytest.mark.smoke("ListsBeforeTheFirstRequest")
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "broken",
     [

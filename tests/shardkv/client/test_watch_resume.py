@@ -41,7 +41,6 @@ def requests(monkeypatch: pytest.MonkeyPatch) -> list[ChangeFeedRequest]:
     return received
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("returns", [False, True], ids=["moved", "moved and returned"])
 @in_virtual_time
 async def test_a_watch_catches_up_with_writes_made_while_its_shard_moved(returns: bool) -> None:
@@ -72,7 +71,6 @@ async def test_a_watch_catches_up_with_writes_made_while_its_shard_moved(returns
         await controller.close()
 
 
-@pytest.mark.slow
 @in_virtual_time
 async def test_shards_that_move_during_a_list_are_listed_after_it(
     monkeypatch: pytest.MonkeyPatch,
@@ -97,7 +95,6 @@ async def test_shards_that_move_during_a_list_are_listed_after_it(
         assert await drain(watch) == [(key, b"v") for key in keys]
 
 
-@pytest.mark.slow
 @in_virtual_time
 async def test_a_failed_list_is_retried_and_reports_no_deletes(
     monkeypatch: pytest.MonkeyPatch,
@@ -120,7 +117,6 @@ async def test_a_failed_list_is_retried_and_reports_no_deletes(
         assert await drain(watch) == [(node.keys(0, 1)[0], b"later")]
 
 
-@pytest.mark.slow
 @in_virtual_time
 async def test_omitted_values_are_read_although_a_shard_joins_the_group(
     monkeypatch: pytest.MonkeyPatch,

@@ -123,7 +123,7 @@ def test_a_damaged_file_is_refused(tmp_path: Path, old: str, new: str, said: str
     assert said in str(caught.value)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_truncated_file_never_parses_as_a_different_cluster(tmp_path: Path) -> None:
     """A truncated file is rejected or, if cut within the last list, lacks only nodes of the last
     group."""

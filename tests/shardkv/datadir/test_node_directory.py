@@ -203,8 +203,6 @@ def test_identity_needs_one_intact_promise_file(made: Path, change: str) -> None
         node_directory.identity(made)
 
 
-@pytest.mark.smoke("emptied")
-@pytest.mark.slow
 @pytest.mark.parametrize("damage", ["a bit", "cut short", "emptied"])
 def test_corrupt_sstable_is_detected_at_startup(made: Path, damage: str) -> None:
     """The damage is in the middle of the largest table, where only a full read can find it."""

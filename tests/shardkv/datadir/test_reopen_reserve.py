@@ -10,7 +10,7 @@ from shardkv.common.limits import MIB
 from tests.support.small_disk import small_disk
 
 
-@pytest.mark.release
+@pytest.mark.long
 def test_a_store_on_a_full_disk_reads_deletes_and_opens_again(tmp_path: Path) -> None:
     """If writes used up all free space, the store could not be reopened."""
     values = [os.urandom(MIB // 2) for _ in range(400)]  # distinct values cannot share a file
@@ -31,7 +31,6 @@ def test_a_store_on_a_full_disk_reads_deletes_and_opens_again(tmp_path: Path) ->
                 assert kv.get("1") == values[1]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("lost", "advice"),
     [

@@ -37,12 +37,10 @@ def as_before(store: Path, *settings: str) -> None:
     )
 
 
-@pytest.mark.slow
 def test_shard_count_is_persisted_at_creation(store: Path) -> None:
     assert read_saved(store) == 5
 
 
-@pytest.mark.slow
 def test_persisted_shard_count_survives_lost_setting(store: Path) -> None:
     """With the default count, the node would derive a different state from the same log."""
     (store / SETTINGS_FILE).write_text("node: embedded\n")
@@ -51,7 +49,6 @@ def test_persisted_shard_count_survives_lost_setting(store: Path) -> None:
         assert kv.get("k") == b"v"
 
 
-@pytest.mark.slow
 def test_conflicting_shard_setting_is_rejected(store: Path) -> None:
     (store / SETTINGS_FILE).write_text("node: embedded\nshards: 64\n")
 
@@ -68,7 +65,6 @@ def test_older_directory_recovers_shard_count_from_log(store: Path) -> None:
     assert read_saved(store) == 5
 
 
-@pytest.mark.slow
 def test_an_older_directory_refuses_a_setting_that_its_log_contradicts(store: Path) -> None:
     as_before(store, "shards: 6")
 
@@ -78,7 +74,7 @@ def test_an_older_directory_refuses_a_setting_that_its_log_contradicts(store: Pa
     assert not (store / FILE).exists(), "no shard count may be saved"
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("text", ["", "64", "64 00000000\n", "many\n", "5 \xff"])
 def test_corrupt_shard_count_file_is_rebuilt(store: Path, text: str) -> None:
     (store / FILE).write_text(text, encoding="latin-1")

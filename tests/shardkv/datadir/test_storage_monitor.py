@@ -26,7 +26,7 @@ from shardkv.datadir import node_directory, storage_monitor
 from shardkv.datadir.node_directory import NodeDatabases, NodeLock
 from tests.support.platforms import needs_linux
 
-pytestmark = [pytest.mark.slow, needs_linux("/proc, through which tables are restored")]
+pytestmark = [pytest.mark.long, needs_linux("/proc, through which tables are restored")]
 
 
 def file_versions(directory: Path) -> dict[Path, tuple[int, int] | None]:

@@ -36,8 +36,7 @@ async def raise_in_row(databases: NodeDatabases) -> None:
     await data.flush()
 
 
-@pytest.mark.smoke("raise_in_row")
-@pytest.mark.slow
+@pytest.mark.long_except("raise_in_row")
 @pytest.mark.parametrize("raise_level", [raise_in_log, raise_in_row])
 def test_a_newer_level_is_rejected_at_startup(tmp_path: Path, raise_level) -> None:
     with shardkv.open(tmp_path / "db", shards=2) as kv:

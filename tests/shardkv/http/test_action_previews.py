@@ -20,7 +20,6 @@ async def preview(http: HttpClient, action: str, **fields: Any) -> Answer:
     return await http.ask("POST", path, json.dumps(fields).encode(), headers)
 
 
-@pytest.mark.slow
 def test_dry_run_returns_the_effects_or_the_refusal(tmp_path: Path) -> None:
     async def scenario(world: World) -> None:
         http, client = world.http, world.fronts[0].node.assembly.client
@@ -57,7 +56,7 @@ def test_dry_run_returns_the_effects_or_the_refusal(tmp_path: Path) -> None:
     with_world(tmp_path, scenario, fronts=3)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_shards_may_leave_a_group_without_a_leader_but_not_enter_it(tmp_path: Path) -> None:
     async def scenario(world: World) -> None:
         http, client = world.http, world.fronts[0].node.assembly.client
@@ -94,7 +93,6 @@ def test_shards_may_leave_a_group_without_a_leader_but_not_enter_it(tmp_path: Pa
     with_world(tmp_path, scenario, fronts=3)
 
 
-@pytest.mark.slow
 def test_an_action_without_a_controller_quorum_names_the_controller(tmp_path: Path) -> None:
     async def scenario(world: World) -> None:
         for name in ("n2", "n3"):

@@ -31,7 +31,6 @@ def delete(key: str, **more: Any) -> dict[str, Any]:
     return {"op": "delete", "key": key, **more}
 
 
-@pytest.mark.slow
 def test_batch_is_applied_in_order_and_returns_each_version(tmp_path: Path) -> None:
     async def scenario(world: World) -> None:
         http = world.http
@@ -59,7 +58,6 @@ def test_batch_is_applied_in_order_and_returns_each_version(tmp_path: Path) -> N
     with_world(tmp_path, scenario)
 
 
-@pytest.mark.slow
 def test_rejected_batch_names_the_failed_operation_and_writes_nothing(tmp_path: Path) -> None:
     async def scenario(world: World) -> None:
         http = world.http
@@ -140,7 +138,6 @@ def test_invalid_batch_is_rejected_with_the_operation_index(tmp_path: Path) -> N
     with_world(tmp_path, scenario)
 
 
-@pytest.mark.slow
 def test_idempotent_batch_is_applied_once_through_any_node(tmp_path: Path) -> None:
     async def scenario(world: World) -> None:
         first, second = (front.http for front in world.fronts)
@@ -160,7 +157,6 @@ def test_idempotent_batch_is_applied_once_through_any_node(tmp_path: Path) -> No
     with_world(tmp_path, scenario, fronts=2)
 
 
-@pytest.mark.slow
 def test_session_reads_its_batch_on_another_node(tmp_path: Path) -> None:
     async def scenario(world: World) -> None:
         first, second = (front.http for front in world.fronts)
@@ -173,7 +169,6 @@ def test_session_reads_its_batch_on_another_node(tmp_path: Path) -> None:
     with_world(tmp_path, scenario, fronts=2)
 
 
-@pytest.mark.slow
 def test_batch_can_span_shards(tmp_path: Path) -> None:
     async def scenario(world: World) -> None:
         writes = [put(f"key {number}", "v") for number in range(100)]
@@ -182,7 +177,7 @@ def test_batch_can_span_shards(tmp_path: Path) -> None:
     with_world(tmp_path, scenario)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("status", [503, 504])
 def test_batch_without_quorum_is_not_applied_or_reported_unknown(
     tmp_path: Path, status: int

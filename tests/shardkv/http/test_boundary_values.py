@@ -66,7 +66,6 @@ async def post(world: World, path: str, document: Any) -> Answer:
     return await world.http.ask("POST", path, json.dumps(document).encode(), JSON)
 
 
-@pytest.mark.slow
 def test_zero_and_empty_fields_of_a_transaction_take_effect(tmp_path: Path) -> None:
     async def scenario(world: World) -> None:
         await world.http.put("/kv/k", "-1")
@@ -85,7 +84,6 @@ def test_zero_and_empty_fields_of_a_transaction_take_effect(tmp_path: Path) -> N
     with_world(tmp_path, scenario)
 
 
-@pytest.mark.slow
 def test_reads_of_several_keys_return_each_empty_and_long_value_once(tmp_path: Path) -> None:
     """The long values make the streamed list take several pieces."""
     values = {"a": "", "b": "x" * 20 * KIB, "c": "0", "d": "y" * 20 * KIB, "e": ""}

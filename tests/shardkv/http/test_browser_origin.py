@@ -19,7 +19,6 @@ BROWSER = {
 no `Origin` with a GET (W3C, Fetch Metadata, section 2)."""
 
 
-@pytest.mark.slow
 def test_cross_origin_page_cannot_read_or_write_over_plain_http(
     tmp_path: Path,
 ) -> None:
@@ -124,7 +123,6 @@ def test_local_command_line_is_detected_from_headers_and_peer(
     assert is_local_command_line(given, client) is typed
 
 
-@pytest.mark.slow
 def test_local_curl_can_write_with_get_and_others_get_a_hint(tmp_path: Path) -> None:
     async def scenario(world: World) -> None:
         http = world.http

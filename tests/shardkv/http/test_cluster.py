@@ -156,7 +156,7 @@ def messages(stream: bytes) -> list[tuple[str, Any]]:
     return found
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_event_stream_shows_a_migration_and_polling_stops_afterwards(
     tmp_path: Path,
 ) -> None:
@@ -197,7 +197,6 @@ def test_event_stream_shows_a_migration_and_polling_stops_afterwards(
     with_world(tmp_path, scenario, fronts=3)
 
 
-@pytest.mark.slow
 def test_an_alarm_is_an_error_without_its_text(tmp_path: Path) -> None:
     async def alarms(_: Empty) -> NodeDetails:
         return NodeDetails(("the key payroll/7 is locked",), ())
@@ -288,7 +287,6 @@ def test_action_requires_confirmation_a_local_peer_and_same_origin(
     with_world(tmp_path, scenario)
 
 
-@pytest.mark.slow
 def test_actions_can_be_switched_off(tmp_path: Path) -> None:
     async def scenario(world: World) -> None:
         assert (await world.http.act("leave", gids=[1])).problem == "actions-off"

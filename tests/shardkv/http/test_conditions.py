@@ -170,7 +170,6 @@ def test_single_version_condition_is_sent_with_the_write() -> None:
     assert found[-1] is UNCONDITIONAL
 
 
-@pytest.mark.slow
 def test_writes_and_reads_with_every_kind_of_condition(tmp_path: Path) -> None:
     async def scenario(world: World) -> None:
         http = world.http
@@ -212,7 +211,6 @@ def test_only_one_concurrent_writer_with_an_etag_list_succeeds(tmp_path: Path) -
     with_world(tmp_path, scenario, fronts=2)
 
 
-@pytest.mark.slow
 def test_conditional_write_retries_after_a_concurrent_write(tmp_path: Path) -> None:
     async def scenario(world: World) -> None:
         http = world.http

@@ -12,7 +12,6 @@ OCTETS = {"content-type": "application/octet-stream"}
 LINES = {"accept": "application/x-ndjson"}
 
 
-@pytest.mark.slow
 def test_a_prefix_a_range_and_a_list_are_deleted_and_counted(tmp_path: Path) -> None:
     async def scenario(world: World) -> None:
         http = world.http
@@ -36,7 +35,6 @@ def test_a_prefix_a_range_and_a_list_are_deleted_and_counted(tmp_path: Path) -> 
     with_world(tmp_path, scenario)
 
 
-@pytest.mark.slow
 def test_a_stream_reports_running_totals(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(range_delete, "FIRST_STEP_KEYS", 1)
     monkeypatch.setattr(range_delete, "STEP_KEYS", 1)

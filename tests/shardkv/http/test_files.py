@@ -18,7 +18,7 @@ from tests.support.http import World, with_world
 DATA = random.Random(7).randbytes(1_200_000)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_file_is_written_read_in_parts_and_deleted(tmp_path: Path) -> None:
     async def scenario(world: World) -> None:
         http = world.http
@@ -60,7 +60,6 @@ def test_a_file_is_written_read_in_parts_and_deleted(tmp_path: Path) -> None:
     with_world(tmp_path, scenario)
 
 
-@pytest.mark.slow
 def test_file_preconditions_and_file_value_mismatches_get_errors(tmp_path: Path) -> None:
     async def scenario(world: World) -> None:
         http = world.http
@@ -103,7 +102,7 @@ def test_stale_if_match_cannot_delete_or_replace_a_file(
     with_world(tmp_path, scenario)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_precondition_is_rechecked_when_the_upload_completes(tmp_path: Path) -> None:
     """Another client writes during a slow upload. The condition applies to the file that the upload
     would actually replace."""
@@ -147,7 +146,6 @@ def test_head_ignores_range(tmp_path: Path) -> None:
     with_world(tmp_path, scenario)
 
 
-@pytest.mark.slow
 def test_last_modified_is_never_in_the_future(tmp_path: Path) -> None:
     """The writer's clock may be ahead (RFC 9110, section 8.8.2.1)."""
 
@@ -189,7 +187,7 @@ def test_unusual_range_headers_are_parsed(text: bytes, part: object) -> None:
     assert parse_range(asked, 0) is None, "any range of an empty file is the whole file"
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("size", [0, 1, 16_385])
 def test_small_files_round_trip(tmp_path: Path, size: int) -> None:
     async def scenario(world: World) -> None:
@@ -213,8 +211,7 @@ def test_concurrent_downloads_cannot_exceed_the_limit(tmp_path, monkeypatch):
     with_world(tmp_path, scenario)
 
 
-@pytest.mark.smoke("PUT-/files/f-600000-txn-0.05")
-@pytest.mark.slow
+@pytest.mark.long_except("PUT-/files/f-600000-txn-0.05")
 @pytest.mark.parametrize("pause", [0.001, 0.05])
 @pytest.mark.parametrize(
     ("method", "path", "size", "write"),
@@ -252,7 +249,6 @@ def test_conflicts_are_retried_only_until_the_timeout(
     with_world(tmp_path, scenario)
 
 
-@pytest.mark.slow
 def test_an_upload_that_outlasts_the_timeout_still_retries_a_conflict(tmp_path: Path) -> None:
     async def scenario(world: World) -> None:
         await world.http.ask("PUT", "/files/f", b"old")
@@ -283,7 +279,6 @@ def test_a_page_of_files_says_whether_more_follow(tmp_path: Path) -> None:
     with_world(tmp_path, scenario)
 
 
-@pytest.mark.slow
 def test_every_kind_of_response_closes_the_file(tmp_path: Path, monkeypatch) -> None:
     readers = []
     monkeypatch.setattr(FileReader, "_schedule_renewal", lambda reader: readers.append(reader))

@@ -26,7 +26,7 @@ async def put_ten_keys(world: World) -> None:
         await world.http.put(f"/kv/%7Bt%7D{number}", "v")
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.usefixtures("slow_deletes")
 @pytest.mark.parametrize("accept", ["application/json", "application/x-ndjson"])
 def test_a_range_delete_finishes_after_a_half_close(tmp_path: Path, accept: str) -> None:
@@ -42,7 +42,6 @@ def test_a_range_delete_finishes_after_a_half_close(tmp_path: Path, accept: str)
     with_world(tmp_path, scenario)
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("slow_deletes")
 def test_a_range_delete_stops_when_its_client_closes_later(tmp_path: Path) -> None:
     async def scenario(world: World) -> None:

@@ -18,8 +18,6 @@ from shardkv.http.server import HttpServer
 from tests.support.http import JSON, OCTETS, RecordingConnection, with_world
 from tests.support.users import TABLE
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture(autouse=True)
 def without_sampling(monkeypatch):

@@ -29,7 +29,6 @@ def test_one_pair_of_quotes_is_stripped() -> None:
         parse_idempotency_key(Headers([(b"idempotency-key", b'" "')]))
 
 
-@pytest.mark.slow
 def test_quoted_and_unquoted_idempotency_keys_are_equal(tmp_path: Path) -> None:
     async def scenario(world: World) -> None:
         first, second = (front.http for front in world.fronts)

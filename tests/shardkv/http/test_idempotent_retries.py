@@ -73,7 +73,7 @@ def test_a_retry_of_an_empty_write_gets_the_first_response(tmp_path: Path) -> No
     with_world(tmp_path, scenario)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("route", SIZES)
 def test_a_retry_gets_the_first_response_and_writes_nothing(route: str, tmp_path: Path) -> None:
     async def scenario(world: World) -> None:

@@ -27,7 +27,7 @@ def events(answer: Answer) -> list[tuple[str, Any]]:
     return found
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_watch_streams_each_changed_key(tmp_path: Path) -> None:
     async def scenario(world: World) -> None:
         http = world.http
@@ -64,7 +64,6 @@ def test_watch_streams_each_changed_key(tmp_path: Path) -> None:
     with_world(tmp_path, scenario)
 
 
-@pytest.mark.slow
 def test_long_poll_waits_for_a_new_version(tmp_path: Path) -> None:
     async def scenario(world: World) -> None:
         http, loop = world.http, asyncio.get_running_loop()
@@ -104,7 +103,6 @@ def test_long_poll_waits_for_a_new_version(tmp_path: Path) -> None:
     with_world(tmp_path, scenario)
 
 
-@pytest.mark.slow
 def test_long_poll_waits_until_the_key_is_created(tmp_path: Path) -> None:
     """This lets a client wait for a key without polling."""
 
@@ -166,7 +164,6 @@ def test_disconnect_releases_the_watch_slot_immediately(tmp_path: Path) -> None:
     with_world(tmp_path, scenario)
 
 
-@pytest.mark.slow
 def test_event_streams_disable_proxy_buffering(tmp_path: Path) -> None:
     """nginx buffers responses unless a header disables that."""
 
@@ -208,7 +205,7 @@ def test_split_changes_bounds_the_size_of_each_part() -> None:
     assert parts == [[9, 1], [10], [11], [3, 3], [5]]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_concurrent_watches_are_limited(tmp_path: Path) -> None:
     async def scenario(world: World) -> None:
         http = world.http
@@ -225,7 +222,6 @@ def test_concurrent_watches_are_limited(tmp_path: Path) -> None:
     with_world(tmp_path, scenario)
 
 
-@pytest.mark.slow
 def test_rejected_watch_releases_its_slot(tmp_path: Path) -> None:
     async def scenario(world: World) -> None:
         for _ in range(STREAMS_MAX + 1):

@@ -11,7 +11,6 @@ from tests.support.http import JSON, OCTETS, HttpClient, World, with_world
 VALUE_MAX = 1024 * 1024
 
 
-@pytest.mark.slow
 def test_put_get_delete_status_and_health_routes(tmp_path: Path) -> None:
     """PUT, GET, DELETE, /status and /health return their documented bodies."""
 
@@ -65,7 +64,6 @@ KEYS = {
 }
 
 
-@pytest.mark.slow
 def test_a_key_is_the_raw_path_decoded_once(tmp_path: Path) -> None:
     async def scenario(world: World) -> None:
         clerk = world.fronts[0].clerk
@@ -123,7 +121,6 @@ def test_versions_are_etags(tmp_path: Path) -> None:
     with_world(tmp_path, scenario)
 
 
-@pytest.mark.slow
 def test_append_and_legacy_routes(tmp_path: Path) -> None:
     async def scenario(world: World) -> None:
         http = world.http
@@ -149,7 +146,6 @@ def test_append_and_legacy_routes(tmp_path: Path) -> None:
     with_world(tmp_path, scenario)
 
 
-@pytest.mark.slow
 def test_get_writes_setting_allows_set_except_cross_origin(
     tmp_path: Path,
 ) -> None:
@@ -182,7 +178,6 @@ def test_cross_origin_page_cannot_probe_for_keys(tmp_path: Path) -> None:
     with_world(tmp_path, scenario)
 
 
-@pytest.mark.slow
 def test_session_reads_its_writes_through_any_node(tmp_path: Path) -> None:
     async def scenario(world: World) -> None:
         first, second = (front.http for front in world.fronts)
@@ -281,7 +276,7 @@ def test_bad_request_gets_its_status_and_writes_nothing(tmp_path: Path) -> None:
     with_world(tmp_path, scenario)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_oversized_or_slow_body_is_aborted(tmp_path: Path) -> None:
     async def scenario(world: World) -> None:
         http = world.http
@@ -303,7 +298,6 @@ def test_oversized_or_slow_body_is_aborted(tmp_path: Path) -> None:
     with_world(tmp_path, scenario)
 
 
-@pytest.mark.slow
 def test_requests_without_quorum_get_503_or_504_in_time(tmp_path: Path) -> None:
     """503 means that nothing was done. A write that was sent may have been applied, so it must get
     504, never 503."""
@@ -339,7 +333,6 @@ def test_starting_node_returns_503_but_is_live(tmp_path: Path) -> None:
     with_world(tmp_path, scenario)
 
 
-@pytest.mark.slow
 def test_internal_error_is_a_500_without_details(tmp_path: Path) -> None:
     class Broken:
         async def get_row(self, *_: object, **__: object) -> None:
@@ -361,7 +354,6 @@ def test_internal_error_is_a_500_without_details(tmp_path: Path) -> None:
     with_world(tmp_path, scenario)
 
 
-@pytest.mark.slow
 def test_json_may_begin_with_a_byte_order_mark(tmp_path: Path) -> None:
     """PowerShell writes a byte order mark. A second one is invalid."""
 
@@ -409,7 +401,6 @@ def test_listing_is_paginated_json_or_ndjson(tmp_path: Path) -> None:
     with_world(tmp_path, scenario)
 
 
-@pytest.mark.slow
 def test_ndjson_listing_without_quorum_fails_as_unavailable(tmp_path: Path) -> None:
     async def scenario(world: World) -> None:
         http = world.http
@@ -423,7 +414,6 @@ def test_ndjson_listing_without_quorum_fails_as_unavailable(tmp_path: Path) -> N
     with_world(tmp_path, scenario)
 
 
-@pytest.mark.slow
 def test_remote_client_can_write_keys(tmp_path: Path) -> None:
     async def scenario(world: World) -> None:
         other = HttpClient(world.fronts[0].front.app, peer="10.1.2.3")
@@ -432,7 +422,6 @@ def test_remote_client_can_write_keys(tmp_path: Path) -> None:
     with_world(tmp_path, scenario)
 
 
-@pytest.mark.slow
 def test_idempotent_request_is_applied_once_through_any_node(tmp_path: Path) -> None:
     async def scenario(world: World) -> None:
         first, second = (front.http for front in world.fronts)
@@ -462,7 +451,6 @@ def test_idempotent_request_is_applied_once_through_any_node(tmp_path: Path) -> 
     with_world(tmp_path, scenario, fronts=2)
 
 
-@pytest.mark.slow
 def test_idempotent_request_can_be_retried_after_a_504(tmp_path: Path) -> None:
     """The request fails while quorum is unavailable. After the client's retry, it must have been
     applied exactly once."""

@@ -91,7 +91,7 @@ def test_held_locks_and_waiters_are_counted(tmp_path: Path) -> None:
     with_world(tmp_path, scenario, fronts=3)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @needs_linux("the process metrics")
 def test_requests_and_operations_are_counted(tmp_path: Path) -> None:
     found = used(tmp_path)
@@ -125,7 +125,6 @@ def test_requests_and_operations_are_counted(tmp_path: Path) -> None:
     assert sum(operations.values()) == sum(frames.values())
 
 
-@pytest.mark.slow
 def test_command_format_is_exported_per_group(tmp_path: Path) -> None:
     async def scenario(world: World) -> None:
         async def formats() -> list[float]:
@@ -151,7 +150,7 @@ def expressions() -> Iterator[tuple[str, str]]:
             yield rule["alert"], rule["expr"]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @needs_linux("the process metrics")
 def test_dashboard_and_alerts_use_only_exported_metrics(tmp_path: Path) -> None:
     """This covers every metric, and every label that is used for selection or grouping."""
@@ -216,7 +215,7 @@ def test_the_dashboard_defines_its_variables_without_an_import_dialog() -> None:
     assert set(re.findall(r"\$\{?([A-Za-z]\w*)", text)) == defined
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_dashboard_counts_a_group_whose_nodes_are_all_down(tmp_path: Path) -> None:
     """Each node has one group. Node 2 stops after two minutes, and node 1 after four."""
     series = []
@@ -248,7 +247,7 @@ def test_the_dashboard_counts_a_group_whose_nodes_are_all_down(tmp_path: Path) -
     assert result.returncode == 0, result
 
 
-@pytest.mark.release
+@pytest.mark.long
 def test_every_alert_is_tested_and_its_tests_can_fail(tmp_path: Path) -> None:
     """Each rule's comparison is inverted in turn, and one of its tests must then fail."""
     text = (RULES / "alerts.yaml").read_text()

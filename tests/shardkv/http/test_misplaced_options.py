@@ -135,7 +135,7 @@ async def check_rejections(world: World, route: Route, valid: Call, names: Itera
                 assert advice in answer.json()["detail"], (route.method, call, answer)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_every_route_rejects_its_own_and_the_safety_options_if_misplaced(tmp_path: Path) -> None:
     async def scenario(world: World) -> None:
         await populate(world)
@@ -148,8 +148,7 @@ def test_every_route_rejects_its_own_and_the_safety_options_if_misplaced(tmp_pat
     with_world(tmp_path, scenario, get_writes=True)
 
 
-@pytest.mark.smoke("POST /cluster/compact")
-@pytest.mark.slow
+@pytest.mark.long_except("POST /cluster/compact")
 @pytest.mark.parametrize("route", WRITES, ids=route_id)
 def test_a_misplaced_option_is_rejected_and_nothing_is_written(
     route: Route, tmp_path: Path
@@ -168,7 +167,7 @@ def test_a_misplaced_option_is_rejected_and_nothing_is_written(
     )
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("route", [each for each in WRITES if not content_of(each)], ids=route_id)
 def test_route_without_a_body_accepts_a_body_without_options(route: Route, tmp_path: Path) -> None:
     async def scenario(world: World) -> None:
@@ -181,7 +180,7 @@ def test_route_without_a_body_accepts_a_body_without_options(route: Route, tmp_p
     with_world(tmp_path, scenario, get_writes=True)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_no_write_is_applied_before_its_body_has_arrived(tmp_path: Path) -> None:
     async def scenario(world: World) -> None:
         await populate(world)

@@ -34,7 +34,6 @@ def test_a_missing_table_marker_is_an_error(marker: str) -> None:
         with_current_tables(PAGE.read_text().replace(marker, ""))
 
 
-@pytest.mark.slow
 def test_openapi_document_lists_every_route_and_resolves_references(tmp_path: Path) -> None:
     async def scenario(world: World) -> None:
         document = (await world.http.get("/openapi.json")).json()
@@ -65,7 +64,6 @@ def test_openapi_document_lists_every_route_and_resolves_references(tmp_path: Pa
     with_world(tmp_path, scenario)
 
 
-@pytest.mark.slow
 def test_openapi_document_lists_cross_origin_rejections(tmp_path: Path) -> None:
     """Every route, including reads, rejects a cross-origin page with 403 and must document that."""
 
@@ -83,7 +81,6 @@ def test_openapi_document_lists_cross_origin_rejections(tmp_path: Path) -> None:
     with_world(tmp_path, scenario)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("path", ["/health", "/readyz"])
 def test_openapi_document_describes_a_node_that_is_not_ready(tmp_path: Path, path: str) -> None:
     async def scenario(world: World) -> None:

@@ -31,7 +31,6 @@ MISTAKES = (
 )
 
 
-@pytest.mark.slow
 def test_the_rejection_of_a_misplaced_option_says_what_to_use(tmp_path: Path) -> None:
     async def scenario(world: World) -> None:
         await world.http.put("/kv/k", "old")
@@ -44,7 +43,6 @@ def test_the_rejection_of_a_misplaced_option_says_what_to_use(tmp_path: Path) ->
     with_world(tmp_path, scenario)
 
 
-@pytest.mark.slow
 def test_data_and_headers_that_only_resemble_options_are_accepted(tmp_path: Path) -> None:
     headers = FORM | {"x-request-id": "7", "request-id": "7", "x-version": "2", "x-timeout": "9"}
 

@@ -11,8 +11,6 @@ from labrpc.sim.compaction import STOP_BYTES
 from simulator.node import DATA
 from tests.support.http import World, series, with_world
 
-pytestmark = pytest.mark.slow
-
 
 async def signals(world: World) -> SimpleNamespace:
     """Return what the first node reports about itself, after checking that its probes pass."""
@@ -50,6 +48,7 @@ def test_load_shedding_is_reported_while_it_lasts(tmp_path: Path) -> None:
     with_world(tmp_path, scenario, fronts=3)
 
 
+@pytest.mark.long
 def test_a_slow_disk_is_reported_while_it_lasts(tmp_path: Path) -> None:
     async def scenario(world: World) -> None:
         node = world.cluster.nodes["n1"]
@@ -72,6 +71,7 @@ def test_a_slow_disk_is_reported_while_it_lasts(tmp_path: Path) -> None:
     with_world(tmp_path, scenario, fronts=3)
 
 
+@pytest.mark.long
 def test_pacing_is_reported_with_its_cause_while_it_lasts(tmp_path: Path) -> None:
     async def scenario(world: World) -> None:
         node = world.cluster.nodes["n1"]

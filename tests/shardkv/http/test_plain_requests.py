@@ -12,7 +12,7 @@ JSON = {"content-type": "application/json"}
 OCTETS = {"content-type": "application/octet-stream"}
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("headers", [FORM, TEXT, {}])
 def test_put_stores_a_plain_body_unchanged(tmp_path: Path, headers: dict[str, str]) -> None:
     async def scenario(world: World) -> None:
@@ -50,7 +50,6 @@ def test_rejected_request_suggests_the_correct_form(tmp_path: Path) -> None:
     with_world(tmp_path, scenario)
 
 
-@pytest.mark.slow
 def test_html_form_submission_writes_nothing(tmp_path: Path) -> None:
     async def scenario(world: World) -> None:
         foreign = {"origin": "http://other.example", "sec-fetch-site": "cross-site"}
@@ -75,7 +74,6 @@ def test_booleans_and_consistency_ignore_case(tmp_path: Path) -> None:
     with_world(tmp_path, scenario)
 
 
-@pytest.mark.slow
 def test_every_name_of_utf_8_and_ascii_is_accepted_as_a_charset(tmp_path: Path) -> None:
     async def scenario(world: World) -> None:
         for kind, status in (
@@ -92,7 +90,7 @@ def test_every_name_of_utf_8_and_ascii_is_accepted_as_a_charset(tmp_path: Path) 
     with_world(tmp_path, scenario)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("target", ["/kv/a", "/files/a"])
 def test_proxies_may_not_weaken_an_etag_and_a_weak_one_is_explained(
     tmp_path: Path, target: str

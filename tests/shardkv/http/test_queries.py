@@ -3,12 +3,9 @@
 from pathlib import Path
 from urllib.parse import urlencode
 
-import pytest
-
 from tests.support.http import World, with_world
 
 
-@pytest.mark.slow
 def test_queries_have_pages_columns_and_counts(tmp_path: Path) -> None:
     async def scenario(world: World) -> None:
         async def get(path: str = "/query", **given: object):

@@ -3,12 +3,9 @@
 import json
 from pathlib import Path
 
-import pytest
-
 from tests.support.http import OCTETS, World, with_world
 
 
-@pytest.mark.slow
 def test_list_ranges_delimiters_and_counts(tmp_path: Path) -> None:
     async def scenario(world: World) -> None:
         http = world.http

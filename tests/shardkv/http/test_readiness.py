@@ -58,7 +58,6 @@ def test_superseded_replica_does_not_block_readiness() -> None:
     assert "shardkv ctl retire 7 n7" in document["warnings"][0]
 
 
-@pytest.mark.slow
 def test_health_warns_about_under_replicated_groups(tmp_path: Path) -> None:
     async def scenario(world: World) -> dict[str, Any]:
         admin = world.cluster.client()[1]
@@ -76,7 +75,6 @@ def test_health_warns_about_under_replicated_groups(tmp_path: Path) -> None:
     ]
 
 
-@pytest.mark.slow
 def test_a_node_is_not_ready_while_it_creates_the_first_user(tmp_path: Path) -> None:
     async def scenario(world: World) -> None:
         assert (await world.http.get("/readyz")).status == 200

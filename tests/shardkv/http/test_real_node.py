@@ -23,6 +23,8 @@ from tests.support.http import series
 from tests.support.platforms import needs_linux
 from tests.support.processes import Cluster, run_program, running, wait_for
 
+pytestmark = pytest.mark.long
+
 WALKS = 30
 EXAMPLES = 6
 """The number of examples per operation and mode. They are the same in every run."""
@@ -82,7 +84,6 @@ def schema_of(cluster: Cluster, mode: str = "all") -> Any:
     )
 
 
-@pytest.mark.release
 def test_api_conforms_to_its_openapi_document(cluster: Cluster) -> None:
     """Schemathesis sends valid and invalid requests for every operation, from a fixed seed."""
     schema = schema_of(cluster)
@@ -114,7 +115,6 @@ def test_api_conforms_to_its_openapi_document(cluster: Cluster) -> None:
     assert status == 200
 
 
-@pytest.mark.release
 def test_openapi_links_chain_requests(cluster: Cluster) -> None:
     """Schemathesis follows the links: a written key is read, appended to, overwritten and deleted
     at the version from the previous response."""
@@ -214,7 +214,6 @@ def test_event_stream_reports_a_node_kill_and_restart(cluster: Cluster) -> None:
     assert get_json(port(cluster, victim), "/kv/meanwhile")["value"] == "kept"
 
 
-@pytest.mark.release
 def test_idempotent_requests_are_applied_once_under_node_kills(cluster: Cluster) -> None:
     """After an ambiguous result, the client retries at another node with the same idempotency key.
     Nothing may be applied twice."""
@@ -264,7 +263,6 @@ def _read_until(stream: http.client.HTTPResponse, text: str) -> None:
     raise AssertionError(f"the stream ended before: {text}")
 
 
-@pytest.mark.release
 @needs_linux("/proc")
 def test_http_can_be_switched_off_and_its_port_must_be_free(
     cluster: Cluster, tmp_path: Path

@@ -50,7 +50,7 @@ WRITES = {
 IN_SESSIONS = ("/kv/", "/append/", "/batch", "/txn", "/add", "/set")
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(("method", "target"), WRITES)
 def test_a_write_does_what_its_headers_ask_for_or_is_refused(
     method: str, target: str, tmp_path: Path
@@ -113,7 +113,7 @@ def test_ttl_header_is_rejected_on_reads() -> None:
         check_any(ttl, reads=True)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("size", [0, 5, 600_000, 1024 * 1024])
 def test_retried_idempotent_upload_does_not_overwrite_a_later_one(
     size: int, tmp_path: Path
@@ -136,7 +136,7 @@ def test_retried_idempotent_upload_does_not_overwrite_a_later_one(
     with_world(tmp_path, scenario, fronts=2)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_concurrent_idempotent_uploads_write_once(tmp_path: Path) -> None:
     async def scenario(world: World) -> None:
         ask, named = world.http.ask, {"idempotency-key": "upload-1"}

@@ -18,6 +18,8 @@ from shardkv.http.server_state import ServerState
 from tests.support.http import World, with_world
 from tests.support.users import PASSWORD, TABLE, WRITER, basic, bearer, with_password
 
+pytestmark = pytest.mark.long
+
 CONNECTIONS, REPEATS = 32, 8
 PROXIED = {
     "User-Agent": "python-requests/2.32.3",
@@ -127,7 +129,6 @@ def cost_of(
     return Cost(*(counts[name] / (CONNECTIONS * REPEATS) for name in names))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("method", "headers", "body", "leads"),
     [

@@ -605,7 +605,7 @@ def test_a_client_that_reads_again_is_not_cut_off(monkeypatch: pytest.MonkeyPatc
     with_server(scenario)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @needs_linux("TCP_INFO")
 def test_slow_reader_receives_the_whole_response(monkeypatch: pytest.MonkeyPatch) -> None:
     """At first the client drains only the kernel's send buffer, which can hold megabytes."""

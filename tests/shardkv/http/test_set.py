@@ -2,12 +2,9 @@
 
 from pathlib import Path
 
-import pytest
-
 from tests.support.http import World, with_world
 
 
-@pytest.mark.slow
 def test_set_rejects_conditional_and_idempotency_headers(tmp_path: Path) -> None:
     """The response has an ETag, so a client may assume that the route also accepts one."""
 

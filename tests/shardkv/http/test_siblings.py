@@ -82,7 +82,7 @@ def test_hinted_write_and_sibling_merge_over_http(tmp_path: Path) -> None:
     with_world(tmp_path, scenario)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_hinted_write_and_siblings_over_grpc_as_a_restricted_user(tmp_path: Path) -> None:
     async def scenario(world: World) -> None:
         clerk, there = await cut_off(world)
@@ -126,7 +126,7 @@ def test_hinted_write_and_siblings_over_grpc_as_a_restricted_user(tmp_path: Path
     with_world(tmp_path, scenario)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("ttl", [None, 3600])
 def test_a_merge_preserves_the_ttl(tmp_path: Path, ttl: int | None) -> None:
     async def scenario(world: World) -> None:

@@ -15,7 +15,6 @@ async def ask(http: HttpClient, path: str, **fields: Any) -> Answer:
     return await http.ask("POST", path, json.dumps(named).encode(), JSON)
 
 
-@pytest.mark.slow
 def test_transaction_is_atomic_or_reports_the_failed_check(tmp_path: Path) -> None:
     async def scenario(world: World) -> None:
         http = world.http
@@ -72,10 +71,9 @@ def test_every_check_type_and_binary_keys(tmp_path: Path) -> None:
     with_world(tmp_path, scenario)
 
 
-@pytest.mark.smoke(
+@pytest.mark.long_except(
     '/txn-body1-check 0: "version" and "value" cannot be combined', "/txn-body3-operation 0"
 )
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("path", "body", "expected"),
     [

@@ -16,7 +16,7 @@ async def post(http: HttpClient, path: str, body: Any) -> Answer:
     return await http.ask("POST", path, json.dumps(body).encode(), JSON)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_key_expires_after_its_ttl_header(tmp_path: Path) -> None:
     async def scenario(world: World) -> None:
         http, clerk = world.http, world.fronts[0].clerk
@@ -37,7 +37,6 @@ def test_key_expires_after_its_ttl_header(tmp_path: Path) -> None:
     with_world(tmp_path, scenario)
 
 
-@pytest.mark.slow
 def test_each_operation_has_its_own_ttl(tmp_path: Path) -> None:
     async def scenario(world: World) -> None:
         http, clerk = world.http, world.fronts[0].clerk
@@ -76,7 +75,6 @@ def test_write_can_keep_the_ttl_and_read_reports_it(tmp_path: Path) -> None:
     with_world(tmp_path, scenario)
 
 
-@pytest.mark.slow
 def test_renewal_reports_missing_keys(tmp_path: Path) -> None:
     async def scenario(world: World) -> None:
         http, clerk = world.http, world.fronts[0].clerk
@@ -120,7 +118,7 @@ def test_ttl_route_changes_the_ttl_of_an_existing_key(tmp_path: Path) -> None:
     with_world(tmp_path, scenario)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("ttl", ["0", "0.0004", "-1", "1e3", "60 s", "nan", "315360001", "\xb2"])
 def test_invalid_ttl_header_is_rejected(tmp_path: Path, ttl: str) -> None:
     async def scenario(world: World) -> None:
@@ -131,7 +129,7 @@ def test_invalid_ttl_header_is_rejected(tmp_path: Path, ttl: str) -> None:
     with_world(tmp_path, scenario)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     "body", ["{}", '{"ttl": null}', '{"ttl": 0}', '{"ttl": "keep"}', '{"ttl": "60"}', "60", ""]
 )
@@ -168,7 +166,7 @@ WRONG: dict[str, tuple[str, Any]] = {
 }
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(("path", "body"), WRONG.values(), ids=WRONG)
 def test_invalid_ttl_in_a_request_body_is_rejected(tmp_path: Path, path: str, body: Any) -> None:
     async def scenario(world: World) -> None:

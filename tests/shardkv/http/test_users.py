@@ -85,7 +85,7 @@ async def asked(world: World, method: str, example: Example, headers: dict[str, 
     return await world.http.ask(method, target, body, kind | headers, read_seconds=stays)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_every_route_requires_its_permission(tmp_path: Path) -> None:
     """A route without a rule fails this test, so every new route must declare who may call it."""
 
@@ -119,7 +119,6 @@ def test_every_route_requires_its_permission(tmp_path: Path) -> None:
     with_world(tmp_path, scenario, table=TABLE, get_writes=True)
 
 
-@pytest.mark.slow
 def test_permission_error_reveals_nothing_about_the_key(tmp_path: Path) -> None:
     """It reveals neither the key's existence, nor its version, nor whether it is a file."""
 
@@ -152,7 +151,6 @@ def test_permission_error_reveals_nothing_about_the_key(tmp_path: Path) -> None:
     with_world(tmp_path, scenario, table=TABLE)
 
 
-@pytest.mark.slow
 def test_open_cluster_ignores_credentials(tmp_path: Path) -> None:
     """This lets clients get tokens before authentication is enabled, and lets proxies send their
     own."""
@@ -165,7 +163,7 @@ def test_open_cluster_ignores_credentials(tmp_path: Path) -> None:
     with_world(tmp_path, scenario, table=OPEN)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_password_and_client_certificate_authenticate_a_user(tmp_path: Path) -> None:
     table = TABLE.with_user(with_password(OPS)._replace(certificates=("ops.example",)))
 
@@ -229,7 +227,6 @@ def test_removing_a_user_ends_its_requests_within_a_second(tmp_path: Path) -> No
     with_world(tmp_path, scenario, table=TABLE)
 
 
-@pytest.mark.slow
 def test_idle_watch_ends_when_its_permission_is_revoked(tmp_path: Path) -> None:
     async def scenario(world: World) -> None:
         http, authenticator = world.http, world.fronts[0].logins.authenticator
@@ -285,7 +282,6 @@ def test_in_flight_request_fails_if_its_permission_is_revoked(tmp_path: Path) ->
     with_world(tmp_path, scenario, table=TABLE)
 
 
-@pytest.mark.slow
 def test_enabling_authentication_keeps_authorized_requests_running(tmp_path: Path) -> None:
     """Requests for keys that the user may not access are terminated."""
 
@@ -312,7 +308,6 @@ def test_enabling_authentication_keeps_authorized_requests_running(tmp_path: Pat
     with_world(tmp_path, scenario, table=OPEN)
 
 
-@pytest.mark.slow
 def test_only_operators_see_key_names_in_warnings(tmp_path: Path) -> None:
     """Other users see only the count, and unauthenticated clients see only readiness."""
 

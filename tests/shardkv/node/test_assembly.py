@@ -88,7 +88,6 @@ def put(key: bytes, value: bytes, session: int, seq: int, shard: int | None = No
     return encode(Mutation(Op.PUT, place, SessionId(session), seq, 1, key, value))
 
 
-@pytest.mark.slow
 def test_frame_gets_one_result_per_operation() -> None:
     async def scenario(
         cluster: SimCluster, clerk: AsyncStore, admin: ControllerClient, stranger: SimTransport
@@ -189,7 +188,6 @@ def test_wrong_group_reply_has_config_number_and_owner() -> None:
     with_cluster(scenario)
 
 
-@pytest.mark.slow
 def test_non_leaders_reply_not_leader_or_no_such_group() -> None:
     async def scenario(
         cluster: SimCluster, clerk: AsyncStore, admin: ControllerClient, stranger: SimTransport
@@ -208,7 +206,6 @@ def test_non_leaders_reply_not_leader_or_no_such_group() -> None:
     with_cluster(scenario, replicas=3)
 
 
-@pytest.mark.slow
 def test_resigning_leader_redirects_unprocessed_operations() -> None:
     async def scenario(
         cluster: SimCluster, clerk: AsyncStore, admin: ControllerClient, stranger: SimTransport
@@ -231,7 +228,6 @@ def test_resigning_leader_redirects_unprocessed_operations() -> None:
     with_cluster(scenario, replicas=3)
 
 
-@pytest.mark.slow
 def test_reads_that_overflow_a_reply_are_retried() -> None:
     async def scenario(
         cluster: SimCluster, clerk: AsyncStore, admin: ControllerClient, stranger: SimTransport
@@ -300,7 +296,6 @@ def test_the_controller_is_found_from_any_node() -> None:
     with_cluster(scenario)
 
 
-@pytest.mark.slow
 def test_a_node_and_the_members_of_a_group_are_registered() -> None:
     async def scenario(
         cluster: SimCluster, clerk: AsyncStore, admin: ControllerClient, stranger: SimTransport
@@ -327,7 +322,7 @@ def test_session_activity_resets_its_idle_timer() -> None:
     assert seen == {(shard, 1): (5, 0.0), (shard, 2): (6, long), (shard, 3): (9, long)}
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_idle_sessions_are_forgotten_and_used_ones_are_not() -> None:
     async def scenario(
         cluster: SimCluster, clerk: AsyncStore, admin: ControllerClient, stranger: SimTransport
@@ -353,7 +348,7 @@ def test_idle_sessions_are_forgotten_and_used_ones_are_not() -> None:
     with_cluster(scenario)
 
 
-@pytest.mark.release
+@pytest.mark.long
 def test_idempotency_keys_expire_by_leader_measured_time(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -451,7 +446,6 @@ def test_shard_transfers_share_one_rate_limit() -> None:
     assert run(main()) == pytest.approx(2.0), "the last transfer waits for the four before it"
 
 
-@pytest.mark.slow
 def test_writes_are_rejected_if_most_voters_have_full_disks() -> None:
     """A commit needs disk space on a majority. Followers report a full disk in their regular
     frames, and the block lifts automatically. Deletes and reads are always accepted."""

@@ -14,8 +14,6 @@ import shardkv
 from shardkv.rescue.run import rescue
 from tests.support.processes import processes_naming, run_program
 
-pytestmark = pytest.mark.slow
-
 HOUR = 3600.0
 
 
@@ -58,7 +56,7 @@ def restored(store: Path, new: Path) -> Path:
     return new / "embedded"
 
 
-@pytest.mark.smoke("copied")
+@pytest.mark.long_except("copied")
 @pytest.mark.parametrize("bring_back", [copied, rescued, restored])
 def test_an_old_copy_has_no_expired_key_and_issues_no_old_number(bring_back, clock, tmp_path):
     store, old = tmp_path / "store", tmp_path / "old"
@@ -90,7 +88,6 @@ LOOKS = {
 }
 
 
-@pytest.mark.smoke("get")
 @pytest.mark.parametrize("look", LOOKS)
 def test_an_open_store_counts_a_suspend_at_once(look, clock, tmp_path):
     with shardkv.open(tmp_path / "store", shards=4) as kv, kv.lock("printer") as held:
@@ -104,6 +101,7 @@ def test_an_open_store_counts_a_suspend_at_once(look, clock, tmp_path):
         assert not held.lost.is_set()
 
 
+@pytest.mark.long
 def test_more_keys_than_one_entry_deletes_are_gone_when_the_store_opens(clock, tmp_path):
     with shardkv.open(tmp_path / "store", shards=2) as kv:
         kv.put_many({f"code/{number}": "" for number in range(6000)}, ttl=HOUR)
@@ -144,7 +142,7 @@ with shardkv.open(sys.argv[1], shared=sys.argv[2] == "shared") as kv:
 """
 
 
-@pytest.mark.real
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ["private", "shared"])
 def test_a_store_counts_the_time_for_which_its_processes_were_stopped(kind, tmp_path):
     command = [sys.executable, "-c", PAUSED, str(tmp_path / "store"), kind]

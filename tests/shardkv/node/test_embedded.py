@@ -30,7 +30,6 @@ from shardkv.protocol.command_codec import NEWEST_FORMAT
 from shardkv.store.async_store import AsyncStore
 
 
-@pytest.mark.slow
 def test_writes_persist_after_reopen(tmp_path: Path) -> None:
     path = tmp_path / "store"
     with shardkv.open(path) as kv:
@@ -46,7 +45,6 @@ def test_writes_persist_after_reopen(tmp_path: Path) -> None:
         assert kv.put("gone", "y", if_version=0) > 2
 
 
-@pytest.mark.slow
 def test_a_new_store_is_at_the_newest_feature_level_when_it_opens(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -67,7 +65,6 @@ def test_a_new_store_is_at_the_newest_feature_level_when_it_opens(
     assert asyncio.run(level()) == NEWEST_FORMAT
 
 
-@pytest.mark.slow
 def test_a_store_that_was_closed_keeps_no_file_open(tmp_path: Path) -> None:
     """Leaking two descriptors per store would exhaust the limit after about 500 stores, for example
     in an application's test suite."""
@@ -85,7 +82,7 @@ def test_a_store_that_was_closed_keeps_no_file_open(tmp_path: Path) -> None:
     assert not opened()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_open_store_is_unaffected_by_chdir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """LevelDB opens a new file every few MiB, and would resolve a relative path again each time."""
     monkeypatch.chdir(tmp_path)
@@ -100,7 +97,7 @@ def test_open_store_is_unaffected_by_chdir(tmp_path: Path, monkeypatch: pytest.M
         assert len(list(kv.list("a"))) == 24
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_losing_a_creation_race_raises_store_in_use(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -118,7 +115,6 @@ def test_losing_a_creation_race_raises_store_in_use(
         assert kv.get("a") == b"1"
 
 
-@pytest.mark.slow
 def test_batch_is_atomic_and_survives_reopen(tmp_path: Path) -> None:
     path = tmp_path / "store"
     with shardkv.open(path) as kv:
@@ -143,7 +139,7 @@ def test_batch_is_atomic_and_survives_reopen(tmp_path: Path) -> None:
         assert list(kv.list("{u}")) == []
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_every_acknowledged_write_survives_kill_9(tmp_path: Path) -> None:
     """Invariant C8 for a single process, which gets no chance to flush before it dies."""
     path = tmp_path / "store"
@@ -190,7 +186,7 @@ with shardkv.open(path) as kv:
 """
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_disk_that_fails_closes_the_store_and_not_the_program(tmp_path: Path) -> None:
     done = subprocess.run(
         [sys.executable, "-c", FULL, str(tmp_path / "store")],
@@ -201,8 +197,7 @@ def test_a_disk_that_fails_closes_the_store_and_not_the_program(tmp_path: Path) 
     assert done.stdout.split() == ["OutcomeUnknown", "Closed", "Closed", "Closed", "60000"], done
 
 
-@pytest.mark.smoke("a large value")
-@pytest.mark.slow
+@pytest.mark.long_except("a large value")
 @pytest.mark.parametrize(
     ("values", "size", "pattern", "expected"),
     [
@@ -236,7 +231,7 @@ def test_store_copies_to_itself_and_cannot_be_pickled(tmp_path: Path) -> None:
             pickle.dumps(kv)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
 def test_forked_child_neither_uses_nor_locks_the_store(tmp_path: Path) -> None:
     """A forked child has no event loop thread to serve calls, and must not hold the directory
@@ -306,7 +301,7 @@ attempt("parent", lambda: shardkv.open("store").close())
 """
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_child_forked_after_an_open_is_refused_instead_of_hanging(tmp_path: Path) -> None:
     """LevelDB's background thread does not exist in the child, so no flush would ever end."""
     program = [sys.executable, "-W", "ignore", "-c", OPENED_AFTER_FORK, str(tmp_path)]
@@ -337,7 +332,7 @@ sys.stdin.read()
 """
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_child_that_outlives_a_killed_process_does_not_keep_its_store(tmp_path: Path) -> None:
     """A pool's workers may outlive their parent. The next process must not find the store in
     use."""
@@ -372,7 +367,7 @@ owner = Owner()
 """
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_close_during_interpreter_shutdown_does_not_hang(tmp_path: Path) -> None:
     """The close comes from `__del__` or from the `with` of an abandoned generator. By then the
     event loop's thread has ended, so waiting for it would hang."""
@@ -385,7 +380,7 @@ def test_close_during_interpreter_shutdown_does_not_hang(tmp_path: Path) -> None
         assert kv.get("a") == b"1"
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_creating_a_store_spares_sibling_directory(tmp_path: Path) -> None:
     """`store.new` must not be mistaken for the remains of an earlier attempt to create `store`."""
     with shardkv.open(tmp_path / "store.new") as kv:
@@ -397,7 +392,7 @@ def test_creating_a_store_spares_sibling_directory(tmp_path: Path) -> None:
         assert kv.get("a") == b"1"
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_second_open_raises_store_in_use(tmp_path: Path) -> None:
     path = tmp_path / "store"
     with shardkv.open(path) as kv:
@@ -426,7 +421,6 @@ def test_unrelated_directory_is_rejected_and_left_untouched(tmp_path: Path) -> N
     assert [entry.name for entry in tmp_path.iterdir()] == ["letter.txt"]
 
 
-@pytest.mark.slow
 def test_every_open_failure_raises_data_unusable(tmp_path: Path) -> None:
     """`except ShardKVError` must also catch corrupt data and an unrelated file at the store's
     path."""
@@ -458,7 +452,7 @@ def test_shards_out_of_range_are_refused_and_nothing_is_made(tmp_path: Path, sha
     assert not (tmp_path / "store").exists()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_store_may_have_as_many_shards_as_a_cluster(tmp_path: Path) -> None:
     with shardkv.open(tmp_path / "store", shards=SHARDS_MAX) as kv:
         kv.put("a", "1")
@@ -475,7 +469,6 @@ def test_another_number_of_shards_is_refused(tmp_path: Path) -> None:
         assert kv.get("a") == b"1"
 
 
-@pytest.mark.slow
 def test_interrupted_creation_is_completed_on_next_open(tmp_path: Path) -> None:
     """A kill during creation can leave a directory in which no group has been bootstrapped."""
     path = tmp_path / "store"
@@ -485,7 +478,6 @@ def test_interrupted_creation_is_completed_on_next_open(tmp_path: Path) -> None:
         assert kv.put("a", "1") == 1
 
 
-@pytest.mark.slow
 def test_a_store_whose_log_was_deleted_is_refused(tmp_path: Path) -> None:
     """LevelDB would open it without an error."""
     path = tmp_path / "store"
@@ -498,7 +490,6 @@ def test_a_store_whose_log_was_deleted_is_refused(tmp_path: Path) -> None:
         shardkv.open(path)
 
 
-@pytest.mark.slow
 def test_copied_store_directory_can_be_opened(tmp_path: Path) -> None:
     with shardkv.open(tmp_path / "store") as kv:
         kv.put("a", "1")
@@ -508,7 +499,6 @@ def test_copied_store_directory_can_be_opened(tmp_path: Path) -> None:
         assert kv.get("a") == b"1"
 
 
-@pytest.mark.slow
 def test_many_threads_share_one_store(tmp_path: Path) -> None:
     with shardkv.open(tmp_path / "store") as kv:
 
@@ -529,7 +519,6 @@ def test_many_threads_share_one_store(tmp_path: Path) -> None:
         assert own == [f"{thread}-{number}" for number in range(20)]
 
 
-@pytest.mark.slow
 def test_call_on_closed_store_raises_closed(tmp_path: Path) -> None:
     kv = shardkv.open(tmp_path / "store")
     kv.close()
@@ -539,7 +528,7 @@ def test_call_on_closed_store_raises_closed(tmp_path: Path) -> None:
         kv.get("a")
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_cancelled_close_still_releases_the_directory(tmp_path: Path) -> None:
     """Otherwise the directory would stay locked until the process exits."""
 
@@ -606,7 +595,7 @@ def interrupted_at(step: int, work: Callable[[], object]) -> int:
     return taken
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_ctrl_c_at_any_step_of_open_releases_the_directory(tmp_path: Path) -> None:
     """An interrupt must not leave the directory locked, or leak an event loop or a coroutine."""
     shardkv.open(tmp_path / "store").close()
@@ -645,7 +634,6 @@ def test_ctrl_c_while_opening_databases_releases_the_directory(
         kv.put("a", "1")
 
 
-@pytest.mark.slow
 def test_generator_argument_may_call_the_store(tmp_path: Path) -> None:
     with shardkv.open(tmp_path / "store", shards=1) as kv:
         kv.put("a", "1")
@@ -654,7 +642,6 @@ def test_generator_argument_may_call_the_store(tmp_path: Path) -> None:
         assert len(kv.shards_of(row.key for row in kv.list())) == 2
 
 
-@pytest.mark.slow
 def test_shards_of_rejects_a_bare_key(tmp_path: Path) -> None:
     """Otherwise `shards_of("user/1")` would return the shards of six characters instead of the
     key's."""
@@ -667,7 +654,6 @@ def test_shards_of_rejects_a_bare_key(tmp_path: Path) -> None:
                 asyncio.run(kv._wrapped.shards_of(key))
 
 
-@pytest.mark.slow
 def test_call_racing_with_close_does_not_hang(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -693,8 +679,6 @@ def test_call_racing_with_close_does_not_hang(
         kv.get("a")
 
 
-@pytest.mark.smoke("True")
-@pytest.mark.slow
 @pytest.mark.parametrize("closes", [False, True])
 def test_signal_handler_may_use_the_store(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, closes: bool
@@ -727,7 +711,6 @@ def test_signal_handler_may_use_the_store(
     assert received == [None if closes else b"v"]
 
 
-@pytest.mark.slow
 def test_ctrl_c_interrupts_call_and_store_stays_usable(tmp_path: Path) -> None:
     with shardkv.open(tmp_path / "store") as kv:
         main = threading.main_thread().ident
@@ -755,7 +738,6 @@ def test_ctrl_c_interrupts_call_and_store_stays_usable(tmp_path: Path) -> None:
         assert kv.put("a", "1") == 1
 
 
-@pytest.mark.slow
 def test_asyncio_api_handles_concurrent_calls(tmp_path: Path) -> None:
     async def main() -> list[bytes | None]:
         async with shardkv.aio.open(tmp_path / "store", shards=4) as kv:
@@ -765,7 +747,6 @@ def test_asyncio_api_handles_concurrent_calls(tmp_path: Path) -> None:
     assert asyncio.run(main()) == [str(n).encode() for n in range(200)]
 
 
-@pytest.mark.slow
 def test_use_from_another_event_loop_raises_clear_error(tmp_path: Path) -> None:
     """A common mistake in servers is to open the store in one `asyncio.run` and use it in the
     next."""

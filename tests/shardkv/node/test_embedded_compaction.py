@@ -29,7 +29,7 @@ def fill_and_delete(path: Path) -> None:
     assert directory_bytes(path) > 11 * MIB
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_compact_reports_the_bytes_that_it_freed(tmp_path: Path) -> None:
     fill_and_delete(tmp_path)
     with shardkv.open(tmp_path) as kv:
@@ -40,7 +40,7 @@ def test_compact_reports_the_bytes_that_it_freed(tmp_path: Path) -> None:
         assert (kv.get("kept"), kv.count()) == (b"value", 1)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_reopened_store_frees_the_space_by_itself(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -68,7 +68,6 @@ def test_closing_ends_a_compaction(tmp_path: Path) -> None:
     asyncio.run(main())
 
 
-@pytest.mark.slow
 def test_an_in_memory_store_has_nothing_to_free() -> None:
     with shardkv.open(":memory:") as kv:
         assert kv.compact() == 0

@@ -99,7 +99,6 @@ def stalled_fsync() -> Iterator[threading.Event]:
 # Gets
 
 
-@pytest.mark.slow
 def test_every_kind_of_get_stays_on_the_calling_thread(kv: shardkv.Store) -> None:
     view = kv.view("v/")
     view["a"] = [1]
@@ -123,7 +122,7 @@ def test_a_get_in_a_session_updates_the_session(kv: shardkv.Store) -> None:
     assert str(session) != str(kv.session())
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("write", ["batch", "txn"])
 def test_no_step_of_an_atomic_write_shows_a_part_of_it(kv: shardkv.Store, write: str) -> None:
     """A reader looks at both keys before every line that the loop's thread runs."""
@@ -148,7 +147,7 @@ def test_no_step_of_an_atomic_write_shows_a_part_of_it(kv: shardkv.Store, write:
     assert acknowledged == [b"new"] * 2
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_write_and_a_compaction_may_run_at_any_step_of_a_get(on_disk: shardkv.Store) -> None:
     kv = on_disk
 
@@ -165,8 +164,6 @@ def test_a_write_and_a_compaction_may_run_at_any_step_of_a_get(on_disk: shardkv.
     assert outcomes == {0, 1}
 
 
-@pytest.mark.slow
-@pytest.mark.patches
 def test_a_write_is_invisible_until_it_is_durable(on_disk: shardkv.Store) -> None:
     with ThreadPoolExecutor(1) as thread, stalled_fsync() as begun:
         put = thread.submit(on_disk.put, "k", "new")
@@ -177,7 +174,7 @@ def test_a_write_is_invisible_until_it_is_durable(on_disk: shardkv.Store) -> Non
     assert on_disk.get_row("k") == (b"new", put.result())
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_no_get_is_served_until_the_log_is_replayed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -203,8 +200,6 @@ def test_no_get_is_served_until_the_log_is_replayed(
     assert set(seen) == {None, b"new"}
 
 
-@pytest.mark.smoke("memory-True")
-@pytest.mark.slow
 @pytest.mark.parametrize("committed", [True, False])
 def test_a_get_waits_for_a_prepared_transaction(kv: shardkv.Store, committed: bool) -> None:
     server = reads_of(kv).server
@@ -262,7 +257,6 @@ def test_results_and_errors_are_those_of_the_ordinary_path(kv: shardkv.Store) ->
     assert "file" in kv
 
 
-@pytest.mark.slow
 def test_hot_counts_puts_and_gets_that_had_no_frame(kv: shardkv.Store) -> None:
     for _ in range(10):
         kv.get("read")
@@ -282,7 +276,6 @@ def test_served_keys_are_not_retained(kv: shardkv.Store) -> None:
         assert reads.served == []
 
 
-@pytest.mark.slow
 def test_an_asyncio_get_needs_no_frame_but_yields(monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
         async with aio.open(":memory:") as kv:
@@ -329,7 +322,7 @@ def test_a_get_yields_the_gil_only_while_another_call_is_in_flight(
 # Closing, interrupts and failures
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_signal_handler_may_close_the_store_at_any_step_of_a_get(tmp_path: Path) -> None:
     """The close must not wait for the get that it has interrupted."""
     with shardkv.open(tmp_path, shards=1) as kv:
@@ -345,7 +338,7 @@ def test_a_signal_handler_may_close_the_store_at_any_step_of_a_get(tmp_path: Pat
     assert outcomes == {b"old", (shardkv.Closed, str(shardkv.Closed()))}
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("error", [KeyboardInterrupt, TimeoutError, RuntimeError])
 def test_an_interrupt_at_any_step_of_a_get_propagates_and_leaks_nothing(
     on_disk: shardkv.Store, error: type[BaseException]
@@ -362,7 +355,6 @@ def test_an_interrupt_at_any_step_of_a_get_propagates_and_leaks_nothing(
     on_disk.close()  # This would hang if a stack frame in `tracebacks` still counted as a reader.
 
 
-@pytest.mark.slow
 def test_a_signal_that_did_not_wake_the_caller_still_interrupts_it(on_disk: shardkv.Store) -> None:
     """That happens to a signal that arrives after a thread has released the GIL, and before it
     sleeps. `interrupt_main` has the same effect at any time."""
@@ -379,7 +371,7 @@ def test_a_signal_that_did_not_wake_the_caller_still_interrupts_it(on_disk: shar
     assert not finished
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
 def test_a_forked_child_does_not_read_its_copy_of_the_store(kv: shardkv.Store) -> None:
     assert kv.get("k") == b"old"
@@ -400,7 +392,7 @@ def test_a_forked_child_does_not_read_its_copy_of_the_store(kv: shardkv.Store) -
     assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 4
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_no_get_is_served_after_a_write_has_failed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -418,7 +410,7 @@ def test_no_get_is_served_after_a_write_has_failed(
     gc.collect()  # The failed saves log their errors now, and not during another test.
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_get_that_finds_a_damaged_table_closes_the_store(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -480,8 +472,6 @@ def test_a_write_in_a_session_updates_the_session(kv: shardkv.Store) -> None:
     assert str(session) != str(kv.session())
 
 
-@pytest.mark.smoke("memory-OutcomeUnknown")
-@pytest.mark.slow
 @pytest.mark.parametrize("error", [raft.errors.OutcomeUnknown, raft.errors.Overloaded])
 def test_a_write_whose_first_attempt_fails_is_applied_once(
     kv: shardkv.Store, monkeypatch: pytest.MonkeyPatch, error: type[Exception]
@@ -502,8 +492,6 @@ def test_a_write_whose_first_attempt_fails_is_applied_once(
     assert kv.get_row("k") == (b"old+", 2)
 
 
-@pytest.mark.smoke("memory-OutcomeUnknown-OutcomeUnknown")
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("error", "reported"),
     [
@@ -526,8 +514,6 @@ def test_a_timeout_is_definite_only_if_the_first_attempt_failed_definitely(
     assert issubclass(outcome_of(partial(kv.put, "k", "new", timeout=0.01))[0], reported)
 
 
-@pytest.mark.slow
-@pytest.mark.patches
 def test_a_write_to_a_stalled_disk_times_out_and_is_applied_once(on_disk: shardkv.Store) -> None:
     with stalled_fsync(), pytest.raises(shardkv.OutcomeUnknown):
         on_disk.append("k", "+", timeout=0.01)
@@ -536,8 +522,7 @@ def test_a_write_to_a_stalled_disk_times_out_and_is_applied_once(on_disk: shardk
     assert on_disk.get("k") == b"old+!"
 
 
-@pytest.mark.slow
-@pytest.mark.patches
+@pytest.mark.long
 def test_a_write_in_flight_during_close_has_an_unknown_outcome(on_disk: shardkv.Store) -> None:
     with ThreadPoolExecutor(2) as threads, stalled_fsync() as begun:
         put = threads.submit(on_disk.put, "k", "new")
@@ -548,7 +533,6 @@ def test_a_write_in_flight_during_close_has_an_unknown_outcome(on_disk: shardkv.
     closing.result()
 
 
-@pytest.mark.slow
 def test_an_interrupted_write_is_released_at_once(
     on_disk: shardkv.Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -581,7 +565,6 @@ def test_a_full_disk_rejects_puts_but_not_gets_and_deletes(
     assert kv.get("k") is None
 
 
-@pytest.mark.slow
 def test_a_blocking_write_is_paced_by_compaction_debt(on_disk: shardkv.Store) -> None:
     gauge = reads_of(on_disk).server.replica.store._disk.debt_gauge
     handler = on_disk._wrapped._operations.network.transport.handlers[KV]

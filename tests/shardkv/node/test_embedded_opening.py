@@ -22,7 +22,7 @@ from tests.support.batch_files import flip_bit
 from tests.support.damaged_values import location_of, revive_neighbor
 from tests.support.steady_loop import run_steadily
 
-pytestmark = [pytest.mark.slow, pytest.mark.patches]
+pytestmark = pytest.mark.long
 
 IN_TABLE, IN_FILE, INTACT = "in a table", "{tag} in a file", "intact"
 MARKER = b"a value that is easy to find in a table"

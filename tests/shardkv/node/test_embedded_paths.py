@@ -19,7 +19,6 @@ def visit(path) -> int:
         return kv.add("visits", 1)
 
 
-@pytest.mark.slow
 def test_placeholders_are_ignored_and_kept(tmp_path: Path) -> None:
     (tmp_path / "lost+found").mkdir()
     files = [tmp_path / name for name in (".gitkeep", ".DS_Store", "lost+found/#12")]
@@ -43,7 +42,7 @@ def test_a_directory_with_any_other_entry_is_left_unchanged(name: str, tmp_path:
     assert set(os.listdir(tmp_path)) == {".gitkeep", name}
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("path", [".", "../link"])
 def test_an_empty_directory_is_used_and_not_replaced(path, tmp_path: Path, monkeypatch) -> None:
     (tmp_path / "store").mkdir()
@@ -81,7 +80,7 @@ def create_until_step(directory: Path, last: int) -> bool:
     return False
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_store_opens_after_a_crash_at_any_step_of_its_creation(tmp_path: Path) -> None:
     visit(tmp_path / "whole")
     step = 0
@@ -94,7 +93,7 @@ def test_a_store_opens_after_a_crash_at_any_step_of_its_creation(tmp_path: Path)
     assert step > 10
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_concurrent_callers_create_one_store(tmp_path: Path) -> None:
     def try_visit(_: int) -> bool:
         try:
@@ -117,7 +116,6 @@ def test_a_tilde_is_the_home_directory(tmp_path: Path, monkeypatch) -> None:
     assert os.listdir() == ["home"]
 
 
-@pytest.mark.slow
 def test_a_store_under_a_literal_tilde_opens_by_its_relative_path(
     tmp_path: Path, monkeypatch
 ) -> None:

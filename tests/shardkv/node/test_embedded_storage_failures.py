@@ -12,7 +12,7 @@ from shardkv.embedded.single_node import open_node, open_store
 from shardkv.store.async_store import AsyncStore
 from tests.support.steady_loop import run_steadily
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 
 def delete_store(path: Path) -> None:

@@ -200,8 +200,6 @@ def answers(error: Any) -> str:
     return "\n| ".join([" ".join(parts), *details])
 
 
-@pytest.mark.slow
-@pytest.mark.gate
 def test_every_error_class_gets_its_recorded_answers() -> None:
     groups = [group.partition("\n    ") for group in RECORDED.strip().split("\n\n")]
     expected = {name: answer for answer, _, names in groups for name in names.split()}

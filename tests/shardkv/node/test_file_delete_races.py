@@ -134,7 +134,6 @@ async def open_store(content: bytes | None = None) -> AsyncIterator[Store]:
 # Deletes and writes
 
 
-@pytest.mark.slow
 @in_virtual_time
 async def test_a_delete_spares_a_value_that_has_just_replaced_the_file() -> None:
     async with open_store(OLD) as store:
@@ -180,7 +179,6 @@ async def test_a_conditional_write_does_not_resurrect_a_deleted_file(data: bytes
         assert await store.kv.get("f") is None
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("data", [NEW, INLINE])
 @in_virtual_time
 async def test_an_exclusive_write_does_not_replace_a_file_created_meanwhile(data: bytes) -> None:
@@ -195,7 +193,6 @@ async def test_an_exclusive_write_does_not_replace_a_file_created_meanwhile(data
         assert await store.read() == OLD
 
 
-@pytest.mark.slow
 @in_virtual_time
 async def test_writer_fences_its_commit_after_lost_reply() -> None:
     async with open_store(OLD) as store:
@@ -270,7 +267,6 @@ async def test_a_delayed_renewal_puts_no_ttl_on_a_committed_file(
 # The collector and writers
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("successor", [NEW, b"value", None], ids=["file", "value", "deleted"])
 @in_virtual_time
 async def test_only_the_old_content_is_collected(successor: bytes | None) -> None:
@@ -360,7 +356,6 @@ async def test_touching_a_record_restarts_its_grace_period() -> None:
         assert await store.expiring(await store.records()) == [False]
 
 
-@pytest.mark.slow
 @in_virtual_time
 async def test_a_record_touched_during_c4_is_not_marked_as_expiring() -> None:
     async with open_store(OLD) as store:
@@ -373,7 +368,6 @@ async def test_a_record_touched_during_c4_is_not_marked_as_expiring() -> None:
         assert await store.expiring(await store.records()) == [False]
 
 
-@pytest.mark.slow
 @in_virtual_time
 async def test_a_record_touched_just_before_c5_is_not_deleted() -> None:
     async with open_store(OLD) as store:
@@ -386,7 +380,6 @@ async def test_a_record_touched_just_before_c5_is_not_deleted() -> None:
         assert len(await store.records()) == 1
 
 
-@pytest.mark.slow
 @in_virtual_time
 async def test_the_record_stays_while_a_late_writer_has_made_one_chunk_permanent() -> None:
     async with open_store(OLD) as store:
@@ -404,7 +397,6 @@ async def test_the_record_stays_while_a_late_writer_has_made_one_chunk_permanent
         assert len(await store.records()) == 1
 
 
-@pytest.mark.slow
 @in_virtual_time
 async def test_the_collector_shortens_long_ttls_and_extends_none() -> None:
     async with open_store(OLD) as store:
@@ -420,7 +412,6 @@ async def test_the_collector_shortens_long_ttls_and_extends_none() -> None:
         assert 0 < ((await store.kv._internals.get_ttl(short)).left_ms or 0) <= 1_000
 
 
-@pytest.mark.slow
 @in_virtual_time
 async def test_a_long_file_is_collected_over_several_rounds(
     monkeypatch: pytest.MonkeyPatch,
@@ -441,7 +432,6 @@ async def test_a_long_file_is_collected_over_several_rounds(
         assert await store.records() == []
 
 
-@pytest.mark.slow
 @in_virtual_time
 async def test_collection_does_not_resume_after_the_record_was_touched(
     monkeypatch: pytest.MonkeyPatch,
@@ -458,7 +448,6 @@ async def test_collection_does_not_resume_after_the_record_was_touched(
         assert await store.expiring(await store.chunks()) == [True, True, False]
 
 
-@pytest.mark.slow
 @in_virtual_time
 async def test_no_chunk_is_counted_as_gone_twice(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(file_gc, "CHUNKS_PER_SCAN", 2)
@@ -473,7 +462,6 @@ async def test_no_chunk_is_counted_as_gone_twice(monkeypatch: pytest.MonkeyPatch
         assert len(await store.records()) == 1
 
 
-@pytest.mark.slow
 @in_virtual_time
 async def test_one_round_visits_every_record() -> None:
     async with open_store() as store:

@@ -16,8 +16,6 @@ from shardkv import aio
 from shardkv.grpc_api.service import TypedService
 from shardkv.store.async_store import AsyncStore
 
-pytestmark = pytest.mark.slow
-
 
 class Anonymous:
     """Admits every caller."""

@@ -24,7 +24,6 @@ def run_scenario(tmp_path: Path, scenario: Callable[[TypedService], Awaitable[No
     asyncio.run(main())
 
 
-@pytest.mark.slow
 def test_get_supports_every_consistency_level_and_sessions(tmp_path: Path) -> None:
     async def scenario(service: TypedService) -> None:
         put = await service.put(kv.PutRequest(key=b"k", value=b"v", session=""), SECONDS)
@@ -61,7 +60,6 @@ def test_list_and_count_support_ranges_and_delimiters(tmp_path: Path) -> None:
     run_scenario(tmp_path, scenario)
 
 
-@pytest.mark.slow
 def test_lists_come_in_pages(tmp_path: Path) -> None:
     async def scenario(service: TypedService) -> None:
         keys = [b"key %d" % number for number in range(5)]
@@ -86,7 +84,6 @@ def operation(key: bytes, **write: Any) -> kv.BatchOperation:
     return kv.BatchOperation(key=key, **write)
 
 
-@pytest.mark.slow
 def test_batch_is_atomic_and_errors_name_the_operation(tmp_path: Path) -> None:
     async def scenario(service: TypedService) -> None:
         asked = [
@@ -122,7 +119,6 @@ def test_batch_is_atomic_and_errors_name_the_operation(tmp_path: Path) -> None:
     run_scenario(tmp_path, scenario)
 
 
-@pytest.mark.slow
 def test_transaction_is_atomic_and_reports_failed_check(tmp_path: Path) -> None:
     async def scenario(service: TypedService) -> None:
         assert (await service.add(kv.AddRequest(key=b"stock", number=3), SECONDS)).number == 3
@@ -164,7 +160,6 @@ def test_transaction_is_atomic_and_reports_failed_check(tmp_path: Path) -> None:
     run_scenario(tmp_path, scenario)
 
 
-@pytest.mark.slow
 def test_watch_splits_large_existing_values_across_messages(tmp_path: Path) -> None:
     """By default, gRPC rejects messages larger than 4 MiB."""
 
@@ -187,7 +182,6 @@ def test_watch_splits_large_existing_values_across_messages(tmp_path: Path) -> N
     run_scenario(tmp_path, scenario)
 
 
-@pytest.mark.slow
 def test_watch_splits_backlog_for_slow_client_across_messages(
     tmp_path: Path,
 ) -> None:
@@ -211,7 +205,6 @@ def test_watch_splits_backlog_for_slow_client_across_messages(
     run_scenario(tmp_path, scenario)
 
 
-@pytest.mark.slow
 def test_retry_with_idempotency_key_is_applied_once(tmp_path: Path) -> None:
     """A client in another language retries like this after DEADLINE_EXCEEDED."""
 
@@ -241,7 +234,7 @@ def test_retry_with_idempotency_key_is_applied_once(tmp_path: Path) -> None:
     run_scenario(tmp_path, scenario)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("request_", "why"),
     [

@@ -17,7 +17,6 @@ def in_an_empty_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> No
     monkeypatch.chdir(tmp_path)
 
 
-@pytest.mark.slow
 def test_every_feature_works(tmp_path: Path) -> None:
     content = os.urandom(3 * 1024 * 1024)
     with shardkv.open(":memory:", shards=4) as kv:
@@ -45,7 +44,6 @@ def test_every_feature_works(tmp_path: Path) -> None:
         assert not list(tmp_path.iterdir())
 
 
-@pytest.mark.slow
 def test_each_store_is_separate_and_starts_empty(tmp_path: Path) -> None:
     async def main() -> None:
         async with aio.open(":memory:") as one, aio.open(Path(":memory:")) as two:
@@ -64,7 +62,6 @@ def test_it_needs_no_working_directory(tmp_path: Path) -> None:
         assert kv.put("a", "1") == 1
 
 
-@pytest.mark.slow
 def test_a_directory_of_that_name_is_opened_only_by_its_relative_path() -> None:
     with shardkv.open("./:memory:") as kv:
         kv.put("a", "stored")
@@ -73,7 +70,7 @@ def test_a_directory_of_that_name_is_opened_only_by_its_relative_path() -> None:
         assert (in_memory.get("a"), kv.get("a")) == (None, b"stored")
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_overwritten_values_are_freed() -> None:
     with shardkv.open(":memory:") as kv:
         tracemalloc.start()

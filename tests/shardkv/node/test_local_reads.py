@@ -33,7 +33,7 @@ async def outcome(read):
         return type(error), str(error)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_every_node_answers_as_the_ordinary_client_does(tmp_path: Path) -> None:
     async def scenario(world: World) -> None:
         ordinary, _ = world.cluster.client()
@@ -53,7 +53,6 @@ def test_every_node_answers_as_the_ordinary_client_does(tmp_path: Path) -> None:
     with_world(tmp_path, scenario, fronts=3)
 
 
-@pytest.mark.slow
 def test_the_leader_sends_no_frame_and_counts_the_read(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -73,8 +72,7 @@ def test_the_leader_sends_no_frame_and_counts_the_read(
     with_world(tmp_path, scenario, fronts=3, joined=1)
 
 
-@pytest.mark.smoke("3.0")
-@pytest.mark.slow
+@pytest.mark.long_except("3.0")
 @pytest.mark.parametrize("timeout", [0.1, TIMEOUT_SECONDS_MIN, 3.0])
 def test_a_leader_without_a_quorum_answers_no_read_and_fails_in_time(
     tmp_path: Path, timeout: float
@@ -97,7 +95,6 @@ def test_a_leader_without_a_quorum_answers_no_read_and_fails_in_time(
     with_world(tmp_path, scenario, fronts=3, joined=1)
 
 
-@pytest.mark.slow
 def test_a_read_does_not_share_a_barrier_that_began_before_it(tmp_path: Path) -> None:
     """The leader may have been deposed since that barrier's heartbeats were answered."""
 
@@ -120,7 +117,7 @@ def test_a_read_does_not_share_a_barrier_that_began_before_it(tmp_path: Path) ->
     with_world(tmp_path, scenario, fronts=3, joined=1)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_no_read_is_stale_while_the_shard_moves_back_and_forth(tmp_path: Path) -> None:
     async def scenario(world: World) -> None:
         writer, controller = world.cluster.client()

@@ -49,7 +49,6 @@ def with_log_store(store: Path, work: Callable[[LogStore], Awaitable[None]]) -> 
     asyncio.run(run())
 
 
-@pytest.mark.slow
 def test_ports_follow_the_client_port_unless_they_were_chosen(store: Path) -> None:
     assert ports(start(store, client="127.0.0.1:8000")) == ["8000", "8001", "8002"]
     assert ports(start(store, http="off")) == ["8000", "8001", "off"]
@@ -57,7 +56,6 @@ def test_ports_follow_the_client_port_unless_they_were_chosen(store: Path) -> No
     assert ports(start(store)) == ["9000", "9001", "off"]
 
 
-@pytest.mark.slow
 def test_a_node_that_an_earlier_version_has_started_keeps_its_ports(store: Path) -> None:
     node_directory.count_restart(store)
     before = (store / "node.yaml").read_text()
@@ -66,7 +64,6 @@ def test_a_node_that_an_earlier_version_has_started_keeps_its_ports(store: Path)
     assert (store / "node.yaml").read_text() == before
 
 
-@pytest.mark.slow
 def test_the_operators_lines_and_the_file_mode_are_kept(store: Path) -> None:
     file = store / "node.yaml"
     edited = file.read_text() + "peer: 127.0.0.1:5000  # the firewall allows this port"

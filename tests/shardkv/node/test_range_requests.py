@@ -118,7 +118,7 @@ GRPC_CHECKS = {
 }
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("text", GRPC_CHECKS)
 def test_an_invalid_grpc_check_is_explained(cluster: Cluster, text: str) -> None:
     with pytest.raises(Refused, match=text) as caught:
@@ -135,7 +135,6 @@ def test_a_grpc_snapshot_confirms_its_range_even_if_that_is_empty(cluster: Clust
         call(cluster, "snapshot", kv.SnapshotRequest(keys=[b"a"], range=kv.KeyRange()))
 
 
-@pytest.mark.slow
 def test_the_keys_of_a_grpc_snapshot_count_toward_its_size(cluster: Cluster) -> None:
     request = kv.SnapshotRequest(range=kv.KeyRange(prefix=b"large/"))
     cluster.run(cluster.kv.put_many, {f"large/{at}": bytes(MIB - 7) for at in range(3)})
@@ -146,7 +145,6 @@ def test_the_keys_of_a_grpc_snapshot_count_toward_its_size(cluster: Cluster) -> 
         call(cluster, "snapshot", request)
 
 
-@pytest.mark.patches
 def test_consistency_all_waits_for_every_shard_of_a_range(cluster: Cluster) -> None:
     """Any of them may be the home shard, which records the commit."""
     (txn,) = [each for each in cli_endpoints.endpoints() if str(each) == "cli txn check_range"]
@@ -159,7 +157,6 @@ def test_consistency_all_waits_for_every_shard_of_a_range(cluster: Cluster) -> N
     assert [len(decode_wait(body).shards) for _, body in calls] == [1]
 
 
-@pytest.mark.patches
 def test_if_empty_is_fenced_under_a_lock(cluster: Cluster) -> None:
     (txn,) = [each for each in cli_endpoints.endpoints() if str(each) == "cli txn check_range"]
     held = f"{cluster.run(cluster.kv.put, 'claim', '')}:claim"
@@ -172,8 +169,6 @@ def test_if_empty_is_fenced_under_a_lock(cluster: Cluster) -> None:
         txn.send(cluster, dict(given), lock=held)
 
 
-@pytest.mark.slow
-@pytest.mark.patches
 def test_the_snapshot_command_explains_mistakes(capsys: pytest.CaptureFixture[str]) -> None:
     with simulated_cli(capsys) as cli:
         for words in ("", "key --prefix p", "key --end e"):

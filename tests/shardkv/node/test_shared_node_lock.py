@@ -1,7 +1,7 @@
 """Tests that the starter of a shared store's node hands over the node's lock and reads its report.
 
-A real node starts too slowly for a quick test, so the launcher spawns a short program instead. That
-program sends its lock descriptor to the test, which then decides when the node lets go of it.
+A real node starts too slowly for an ordinary test, so the launcher spawns a short program instead.
+That program sends its lock descriptor to the test, which then decides when the node lets go of it.
 """
 
 import asyncio

@@ -22,7 +22,7 @@ from shardkv.common.limits import KIB
 from shardkv.node.compaction import Compactor, Database
 from shardkv.node.compaction_policy import CompactionPolicy
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 DELETES = 6400
 CLEAN_BYTES = 16 * KIB
 """More than the live rows of these tests take, and a twentieth of the deleted ones."""

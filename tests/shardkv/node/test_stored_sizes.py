@@ -22,7 +22,7 @@ def near(size: int) -> object:
     return pytest.approx(size, rel=0.05, abs=4096)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_every_replica_reports_its_shards_and_the_size_follows_a_move() -> None:
     async def scenario(world: AuthorizedCluster) -> None:
         source = GroupId(world.leader_of(1)[0])
@@ -50,7 +50,6 @@ def test_every_replica_reports_its_shards_and_the_size_follows_a_move() -> None:
     with_users(scenario)
 
 
-@pytest.mark.slow
 def test_estimates_are_cached_and_a_slow_disk_is_asked_in_turns() -> None:
     async def scenario(world: AuthorizedCluster) -> None:
         gid = GroupId(world.leader_of(0)[0])
@@ -76,7 +75,7 @@ def test_estimates_are_cached_and_a_slow_disk_is_asked_in_turns() -> None:
     with_users(scenario)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("content", [bytes, Random(1).randbytes], ids=["zeros", "random"])
 def test_estimates_on_leveldb_cover_values_and_files_and_fall_after_deletes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, content: Callable[[int], bytes]

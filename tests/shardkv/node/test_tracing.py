@@ -360,7 +360,7 @@ def test_malformed_traces_are_rejected(traces: tuple[tuple[Index, str], ...]) ->
         codec.unpack(codec.pack([envelope]))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_process_loads_no_opentelemetry_until_it_is_asked_to() -> None:
     program = (
         "import sys, shardkv.process.node, shardkv.aio, shardkv.http.setup\n"

@@ -15,7 +15,6 @@ from shardkv.grpc_api.service import TypedService
 SECONDS = 5.0
 
 
-@pytest.mark.slow
 def test_typed_writes_have_a_ttl(tmp_path: Path) -> None:
     async def main() -> None:
         async with aio.open(tmp_path / "store") as clerk:

@@ -101,7 +101,7 @@ def test_gateway_has_its_timeout_http_port_and_script_policy(
     assert timeouts == {17}
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_tls_gateway_requires_a_certificate_unless_told_otherwise(node: ThreadedNode) -> None:
     with running_gateway(node, "--listen-tls") as ask:
         assert ask("GET", "ready", tls=node.tls) == b"yes"

@@ -300,7 +300,7 @@ def test_node_with_tls_and_tracing_uses_its_settings(tmp_path: Path) -> None:
         assert "{1.0}" in parts.node._tracing.provider.sampler.get_description()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @covers("node_secret_file", "admin_password_file")
 def test_node_requires_the_password_or_secret_from_its_files(tmp_path: Path) -> None:
     texts = {"node_secret_file": "s" * 40, "admin_password_file": "correct horse battery"}
@@ -355,7 +355,6 @@ def test_log_has_its_destination_level_and_format(
     assert json.loads(text)["message"] == "shown"
 
 
-@pytest.mark.slow
 def test_embedded_store_uses_its_storage_settings(tmp_path: Path) -> None:
     shardkv.open(tmp_path / "store", shards=1).close()
     with (tmp_path / "store" / node_directory.SETTINGS_FILE).open("a") as file:

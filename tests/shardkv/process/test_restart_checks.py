@@ -14,7 +14,7 @@ from shardkv.settings.values import ConfigError
 from tests.support import certs
 from tests.support.threaded_nodes import addresses, threaded_node, tls_settings
 
-pytestmark = [pytest.mark.slow, pytest.mark.real]
+pytestmark = pytest.mark.long
 
 
 @pytest.fixture

@@ -36,7 +36,7 @@ def boundary_values(corner: str) -> dict[str, int]:
     return given | {"ballast_bytes": 0, "free_percent_min": 0}
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("corner", ["low", "high", "mixed 1", "mixed 2", "mixed 3"])
 def test_node_serves_with_every_number_at_a_boundary(corner: str, tmp_path: Path) -> None:
     with threaded_node(tmp_path / "n1", **boundary_values(corner)) as node:

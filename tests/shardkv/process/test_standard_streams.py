@@ -10,7 +10,7 @@ import pytest
 
 from tests.support.platforms import needs_linux
 
-pytestmark = [pytest.mark.slow, pytest.mark.retryable]
+pytestmark = [pytest.mark.long, pytest.mark.retryable]
 
 ROOT = Path(__file__).parents[3]
 SOON = 20.0

@@ -3,8 +3,6 @@
 import subprocess
 import sys
 
-import pytest
-
 PROGRAM = """
 import gc
 from shardkv.process import startup
@@ -17,6 +15,5 @@ assert gc.get_threshold() == usual
 """
 
 
-@pytest.mark.slow
 def test_a_long_running_command_gets_the_usual_threshold_back():
     subprocess.run([sys.executable, "-c", PROGRAM], check=True, timeout=60)

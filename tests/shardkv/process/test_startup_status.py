@@ -10,7 +10,6 @@ from shardkv.protocol.admin import STATUS, NodeStatus, decode_reply
 from tests.support.threaded_nodes import threaded_node
 
 
-@pytest.mark.slow
 def test_a_call_from_the_startup_does_not_report_a_running_node_without_replicas(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -17,6 +17,8 @@ from shardkv.protocol.command_codec import decode, encode
 from tests.formats import samples
 from tests.support.versions import RELEASE_0_9, version_of
 
+pytestmark = pytest.mark.long
+
 FORMATS = range(1, 9)
 """The formats that both versions read."""
 REENCODE = """
@@ -85,8 +87,6 @@ def reencoded(data):
         return None
 
 
-@pytest.mark.slow
-@pytest.mark.patches  # The compiled encoder does not write back a format number of True or 1.0.
 def test_the_previous_release_accepts_the_same_commands(tmp_path):
     commands = [msgpack.packb(row) for row in rows(FORMATS)]
     version_of(RELEASE_0_9, tmp_path)

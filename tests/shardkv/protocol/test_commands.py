@@ -255,8 +255,6 @@ def rows_are_valid(rows: list[Any], lo: bytes, hi: bytes, *, allow_absent: bool)
     return size <= 2**18 or len(rows) == 1
 
 
-@pytest.mark.smoke("changes")
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("head", "lo", "hi"),
     [

@@ -193,7 +193,7 @@ def test_the_largest_operation_fits_into_a_frame() -> None:
     assert read.operations == (Proposal(encode(batch), batch),)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @given(st.binary(max_size=200))
 def test_any_bytes_decode_or_raise_bad_frame(body: bytes) -> None:
     for decode in (
@@ -221,7 +221,7 @@ plain = st.recursive(
 )
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @given(st.lists(plain, max_size=6))
 def test_any_fields_decode_or_raise_bad_frame(fields: list[object]) -> None:
     test_any_bytes_decode_or_raise_bad_frame.hypothesis.inner_test(msgpack.packb([FORMAT, *fields]))  # type: ignore[attr-defined]

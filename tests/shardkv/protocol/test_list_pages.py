@@ -95,7 +95,6 @@ def test_only_an_answer_is_taken_for_a_page(status):
     ],
     ids=lambda fields: repr(fields)[:60],
 )
-@pytest.mark.patches  # The compiled encoder itself rejects values of the wrong type.
 def test_an_invalid_request_is_rejected(fields):
     with pytest.raises(BadFrame):
         decode_list(encode_list(REQUEST._replace(**fields)))

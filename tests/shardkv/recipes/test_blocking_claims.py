@@ -31,8 +31,6 @@ from tests.support.processes import wait_for
 from tests.support.threaded_nodes import ThreadedNode, threaded_node
 from tests.support.wire import until
 
-pytestmark = pytest.mark.slow
-
 DAY = 86_400
 """A TTL with which a leaked claim cannot expire during a test."""
 Serve = Callable[[], Awaitable[bytes]]
@@ -149,7 +147,6 @@ def test_a_held_lock_has_its_value_and_rejects_its_own_thread(client: Client) ->
             held.check()
 
 
-@pytest.mark.smoke
 def test_waiters_keep_their_claims_and_their_order(client: Client) -> None:
     with ThreadPoolExecutor(3) as threads:
         with client.lock():
@@ -164,6 +161,7 @@ def test_waiters_keep_their_claims_and_their_order(client: Client) -> None:
         assert [waiter.result() for waiter in waiters] == versions[1:]
 
 
+@pytest.mark.long
 def test_a_lock_that_is_held_for_long_is_renewed(client: Client) -> None:
     for _ in range(2):
         with client.lock(ttl=100) as held:
@@ -176,7 +174,6 @@ def test_a_lock_that_is_held_for_long_is_renewed(client: Client) -> None:
 
 
 @pytest.mark.parametrize("notice", ["exit", "write", "renewal"])
-@pytest.mark.smoke("exit", "renewal")
 def test_a_claim_that_was_overwritten_is_lost_and_spared(client: Client, notice: str) -> None:
     with pytest.raises(LockLost), client.lock() as held:
         (key,) = client.claims()
@@ -215,6 +212,7 @@ async def reply_late(serve: Serve) -> bytes:
     return reply
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("fault", [lose_request, lose_reply, reply_late])
 @pytest.mark.parametrize("method", [KV_TXN, QUEUE, KV], ids=["put", "query", "delete"])
 def test_a_failed_request_leaves_one_claim(
@@ -354,18 +352,18 @@ def check_interrupts(client: Client, path: str, error: type[BaseException], file
     assert step > 30
 
 
-@pytest.mark.patches
+@pytest.mark.long
 @pytest.mark.parametrize("path", ["free", "early release", "no wait"])
 def test_an_interrupt_at_any_line_of_the_lock_leaves_no_claim(client: Client, path: str) -> None:
     check_interrupts(client, path, TimeoutError, "/shardkv/recipes/")
 
 
-@pytest.mark.release
-@pytest.mark.patches
+@pytest.mark.long
 def test_an_interrupt_at_any_line_of_a_hand_off_leaves_no_claim(client: Client) -> None:
     check_interrupts(client, "free", KeyboardInterrupt, "/loop_thread.py")
 
 
+@pytest.mark.long
 def test_a_second_thread_at_any_line_is_refused_or_gets_its_own_claim(client: Client) -> None:
     lock, outcomes = client.lock(wait=0.001), set()
 
@@ -418,6 +416,7 @@ with shardkv.connect(sys.argv[1]) as kv:
 """
 
 
+@pytest.mark.long
 def test_greenlets_that_time_out_leave_no_claim(requests: Requests) -> None:
     subprocess.run([sys.executable, "-c", GREEN, requests.address], timeout=60, check=True)
 
@@ -460,6 +459,7 @@ def test_closing_the_store_ends_the_tasks_of_a_held_lock(client: Client) -> None
         use(client.lock())
 
 
+@pytest.mark.long
 def test_a_dropped_store_closes_without_a_collection(requests: Requests) -> None:
     stores: list[Store] = [Client(requests).kv]
     running = stores[0]._running

@@ -28,7 +28,7 @@ def take_away(kv: shardkv.Store, name: str) -> None:
             kv.delete(row.key)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_counter_under_a_lock_loses_nothing(kv: shardkv.Store) -> None:
     def count() -> None:
         for _ in range(5):

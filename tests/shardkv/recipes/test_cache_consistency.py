@@ -54,7 +54,6 @@ WRITES = {
 }
 
 
-@pytest.mark.patches
 @pytest.mark.parametrize("write", WRITES)
 @on_both_clients
 async def test_every_write_of_the_client_is_visible_in_its_caches(kv, write):
@@ -71,7 +70,6 @@ async def test_every_write_of_the_client_is_visible_in_its_caches(kv, write):
         assert one.hits == [*stored.values()].count(b"1") < len(KEYS)
 
 
-@pytest.mark.patches
 @on_both_clients
 async def test_a_read_under_a_lock_is_current_and_no_later_read_is_older(kv):
     async with entered(kv.cache("c/", max_age=HOUR)) as cache:
@@ -87,7 +85,6 @@ async def test_a_read_under_a_lock_is_current_and_no_later_read_is_older(kv):
         assert await done(cache.get("c/n")) == b"1"
 
 
-@pytest.mark.patches
 @in_virtual_time
 async def test_a_write_with_an_unknown_outcome_invalidates_its_key():
     async with one_node(1) as node, node.kv.cache("c/", max_age=HOUR) as cache:

@@ -57,7 +57,7 @@ def test_small_file_is_opened_read_and_closed_without_the_event_loop(
         assert (file.read(3), file.read(), file.info.version) == (b"con", b"tent", out.version)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("size", SIZES)
 def test_file_round_trips_with_seek_and_partial_reads(kv: shardkv.Store, size: int) -> None:
     data, name = os.urandom(size), f"sizes/{size}"
@@ -79,7 +79,6 @@ def test_file_round_trips_with_seek_and_partial_reads(kv: shardkv.Store, size: i
     assert [*kv.files.list(name)] == [info]
 
 
-@pytest.mark.slow
 def test_the_same_bytes_have_the_same_etag(kv: shardkv.Store) -> None:
     for name, data in (("e/a", LONG), ("e/b", LONG), ("e/c", LONG[:-1] + bytes([LONG[-1] ^ 1]))):
         with kv.files.open(name, "wb") as f:
@@ -134,7 +133,6 @@ def test_listed_file_head_cannot_be_written_to_another_key(kv: shardkv.Store) ->
     assert "again" not in kv
 
 
-@pytest.mark.slow
 def test_lists_and_watches_show_files_and_not_their_chunks(kv: shardkv.Store) -> None:
     highest = b"\xff" * 200
     kv.put(highest, "a key behind all chunks")
@@ -243,14 +241,13 @@ class Died(Exception):
 
 STEPS = (
     "_touch_record",
-    pytest.param("_set_chunk_ttls", marks=pytest.mark.release),
+    pytest.param("_set_chunk_ttls", marks=pytest.mark.long),
     "_one_chunk_per_group",
 )
 OTHER_WAYS = ("put", "delete", "ttl", "files.delete")
 
 
-@pytest.mark.slow
-@pytest.mark.patches
+@pytest.mark.long
 @pytest.mark.parametrize("step", STEPS)
 def test_writer_crash_at_any_step_leaks_no_chunks(
     tmp_path: Path, clean: Clean, monkeypatch: pytest.MonkeyPatch, step: str
@@ -274,8 +271,7 @@ def test_writer_crash_at_any_step_leaks_no_chunks(
     run_with_client(tmp_path, scenario)
 
 
-@pytest.mark.slow
-@pytest.mark.patches
+@pytest.mark.long
 def test_file_gc_skips_malformed_records(tmp_path: Path, clean: Clean) -> None:
     async def scenario(kv: AsyncStore) -> None:
         strange = {record_key("0") + b"\xff": b"", record_key("0"): b"\x93\x01\x02\x03"}
@@ -294,11 +290,8 @@ def test_file_gc_skips_malformed_records(tmp_path: Path, clean: Clean) -> None:
     run_with_client(tmp_path, scenario)
 
 
-@pytest.mark.slow
-@pytest.mark.patches
-@pytest.mark.parametrize(
-    "how", ["file", *[pytest.param(how, marks=pytest.mark.release) for how in OTHER_WAYS]]
-)
+@pytest.mark.long
+@pytest.mark.parametrize("how", ["file", *OTHER_WAYS])
 def test_replaced_file_stays_readable_until_collected(
     tmp_path: Path, clean: Clean, monkeypatch: pytest.MonkeyPatch, how: str
 ) -> None:
@@ -335,8 +328,7 @@ def test_replaced_file_stays_readable_until_collected(
     run_with_client(tmp_path, scenario)
 
 
-@pytest.mark.slow
-@pytest.mark.patches
+@pytest.mark.long
 def test_stalled_writer_is_fenced_and_its_chunks_collected(
     tmp_path: Path, clean: Clean, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -358,8 +350,7 @@ def test_stalled_writer_is_fenced_and_its_chunks_collected(
     run_with_client(tmp_path, scenario)
 
 
-@pytest.mark.slow
-@pytest.mark.patches
+@pytest.mark.long
 @pytest.mark.parametrize("done", [True, False])
 def test_writer_resolves_commit_after_lost_reply(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, done: bool
@@ -384,7 +375,6 @@ def test_writer_resolves_commit_after_lost_reply(
     run_with_client(tmp_path, scenario)
 
 
-@pytest.mark.patches
 def test_unresolvable_file_commit_raises_outcome_unknown(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -409,8 +399,7 @@ def test_unresolvable_file_commit_raises_outcome_unknown(
     run_with_client(tmp_path, scenario)
 
 
-@pytest.mark.slow
-@pytest.mark.patches
+@pytest.mark.long
 def test_in_flight_renewal_does_not_expire_committed_chunks(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -479,7 +468,7 @@ def test_write_interrupted_before_starting_fails_the_file(
     assert "cut-off" not in kv
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_concurrent_writers_leave_one_complete_file(tmp_path: Path) -> None:
     async def scenario(kv: AsyncStore) -> None:
         for _ in range(5):
@@ -495,7 +484,7 @@ def test_concurrent_writers_leave_one_complete_file(tmp_path: Path) -> None:
     run_with_client(tmp_path, scenario)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_corrupt_or_missing_chunk_raises_file_damaged(tmp_path: Path) -> None:
     async def scenario(kv: AsyncStore) -> None:
         await put(kv, "f", LONG)
@@ -551,7 +540,7 @@ def test_upload_window_grows_only_if_throughput_improves() -> None:
     assert max(rooms) >= 10, "the window grows if chunks are written in parallel"
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_failed_file_read_can_be_retried(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def away(*_: object) -> None:
         raise Unavailable("no leader")

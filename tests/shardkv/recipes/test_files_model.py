@@ -201,8 +201,6 @@ def draw(seed: int, patch: pytest.MonkeyPatch) -> None:
     patch.setattr(file_gc, "CHUNKS_PER_SCAN", rng.choice((4, 8_192)))
 
 
-@pytest.mark.smoke("0")
-@pytest.mark.slow
 @pytest.mark.parametrize("first_seed", some(range(0, 60, 15)))
 def test_files_stay_complete_and_leak_no_chunks_under_faults(
     first_seed: int, monkeypatch: pytest.MonkeyPatch

@@ -64,7 +64,7 @@ def test_reads_writes_and_listings() -> None:
     simulate(scenario)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_keys_expire_after_the_default_ttl() -> None:
     async def scenario(_: SimCluster, kv: aio.Store, __: aio.Store) -> None:
         view = kv.view("v/", ttl=timedelta(seconds=10))
@@ -87,7 +87,7 @@ def test_keys_expire_after_the_default_ttl() -> None:
     simulate(scenario)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_atomic_operations_of_two_clients_survive_a_node_failure() -> None:
     async def scenario(cluster: SimCluster, one: aio.Store, other: aio.Store) -> None:
         views = list(enumerate([one.view("v/"), other.view("v/")] * 5))

@@ -55,7 +55,7 @@ OPERATIONS: list[Callable[[Any, str, Any], object]] = [
 ]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_view_behaves_like_a_dict(kv: Store, view: View[Any], prefix: str) -> None:
     def outcome(operation: Any, *arguments: Any) -> str:
         try:
@@ -75,8 +75,6 @@ def test_a_view_behaves_like_a_dict(kv: Store, view: View[Any], prefix: str) -> 
     assert kv.get_many(neighbors) == {key: text.encode() for key, text in neighbors.items()}
 
 
-@pytest.mark.smoke("msgpack")
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("codec", "values"),
     [
@@ -344,7 +342,7 @@ def test_bulk_operations_do_not_read_or_delete_keys_one_at_a_time(
     assert not copy and calls == {"put_many": 3}
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_large_values_do_not_exceed_the_limit_of_bytes_in_flight(kv: Store, prefix: str) -> None:
     view = kv.view(prefix, "bytes")
 

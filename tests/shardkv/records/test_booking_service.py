@@ -10,8 +10,6 @@ from fastapi.testclient import TestClient
 import shardkv
 from tests.support.web_examples import booking_service, reservation
 
-pytestmark = pytest.mark.slow
-
 ADA, BOB = UUID(int=1), UUID(int=2)
 CONTACT = {"name": "Ada", "email": "ada@example.org"}
 
@@ -43,6 +41,7 @@ def book(client, number, start, end, **more):
     return client.put(f"/bookings/{UUID(int=number)}", json=body).status_code
 
 
+@pytest.mark.long
 def test_a_room_is_booked_only_while_it_is_free(service, acme):
     assert [book(acme, 1, 10, 12), book(acme, 2, 14, 16)] == [200, 200]
 
@@ -99,6 +98,7 @@ def test_an_address_is_unique_within_its_tenant_regardless_of_case(service, acme
     assert sign_in(service, "other").put(f"/customers/{BOB}", json=contact).status_code == 200
 
 
+@pytest.mark.long
 def test_a_tenant_reaches_no_other_tenant_through_a_key_a_body_or_a_token(service, acme):
     for number in range(3):
         book(acme, number, number, number + 1)

@@ -206,7 +206,7 @@ def test_white_space_is_refused_where_it_is_neither_a_value_nor_a_default(define
             import_row(define, load, [each], [" "])
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_bad_cell_is_reported_with_its_line_and_field(define, load):
     for hint, cell in BAD_CELLS:
         with pytest.raises(MalformedFile, match=r"rows\.csv: line 2: .*['.]x\b") as caught:
@@ -453,7 +453,7 @@ def test_the_event_loop_runs_during_the_validation(write):
     assert asyncio.run(scenario()) == 1
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["a.csv", "a.json"])
 def test_the_validation_keeps_no_rows_in_memory(write, tmp_path, name):
     options, schema = ImportOptions(key_field="id", value_field="*"), Schema("", User, None)

@@ -16,7 +16,7 @@ from shardkv.records.lookups import Lookup
 from shardkv.records.tables import Table, to_json
 from tests.support.simulated_cli import simulated_cli
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 NOON = datetime(2030, 5, 1, 12, tzinfo=UTC)
 

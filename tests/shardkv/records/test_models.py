@@ -193,7 +193,7 @@ def test_a_model_that_has_dumps_and_loads_is_its_own_codec():
     assert stored(Own(7)) == 7
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_library_is_imported_only_for_the_models_that_need_it():
     program = """
 import dataclasses, sys

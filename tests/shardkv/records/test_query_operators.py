@@ -48,7 +48,6 @@ def small_batches(monkeypatch):
     monkeypatch.setattr(cursor, "RANGES_AT_ONCE", 2)
 
 
-@pytest.mark.patches
 @pytest.mark.usefixtures("small_batches")
 @pytest.mark.parametrize("order", ["due", "-due", "state", "-state"])
 @on_both_clients

@@ -56,7 +56,6 @@ def interfering(kv, function, rival):
 # Migrations
 
 
-@pytest.mark.patches
 @on_both_clients
 async def test_a_migration_keeps_ttls_and_unique_values_and_can_run_again(kv, monkeypatch):
     monkeypatch.setattr(inline, "TAKEN_ROWS_MAX", 2)
@@ -198,7 +197,7 @@ async def test_a_delete_spares_a_record_whose_value_has_become_incomparable(kv):
     assert await done(view.get("a")) == {"x": 1}
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_delete_is_not_limited_like_a_transaction():
     with shardkv.open(":memory:", shards=4) as kv:
         jobs = kv.view("job/", Job)

@@ -31,7 +31,6 @@ class User(TypedDict):
     name: str
 
 
-@pytest.mark.slow
 def test_the_codec_determines_the_type_of_a_blocking_view() -> None:
     with shardkv.open(":memory:", shards=1) as kv:
         assert_type(kv.view("a/"), View[Any])

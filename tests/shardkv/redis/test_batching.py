@@ -66,7 +66,6 @@ def test_concurrent_pushes_are_batched_into_two_commits(
     asyncio.run(use())
 
 
-@pytest.mark.slow
 def test_failed_command_does_not_affect_other_replies_in_its_batch(tmp_path: Path) -> None:
     async def use() -> None:
         async with aio.open(tmp_path / "store", shards=1) as kv:
@@ -86,7 +85,7 @@ def test_failed_command_does_not_affect_other_replies_in_its_batch(tmp_path: Pat
     asyncio.run(use())
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_cached_value_is_revalidated_against_its_version(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -110,7 +109,6 @@ def test_cached_value_is_revalidated_against_its_version(
     asyncio.run(use())
 
 
-@pytest.mark.slow
 def test_a_request_does_not_join_a_round_that_was_just_abandoned(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

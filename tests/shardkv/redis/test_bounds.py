@@ -99,7 +99,7 @@ def test_extreme_missing_or_non_numeric_arguments_are_handled(traced: None, comm
                 check(stored, [*words[:at], odd, *words[at + 1 :]])
 
 
-@pytest.mark.release
+@pytest.mark.long
 def test_repeating_a_large_key_in_a_command_stays_within_bounds(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -118,7 +118,7 @@ def test_repeating_a_large_key_in_a_command_stays_within_bounds(
         check(store.stored, text.replace(" # ", f" {LARGE} ", line.count(" # [")).encode().split())
 
 
-@pytest.mark.release
+@pytest.mark.long
 def test_no_command_returns_an_internal_error(tmp_path: Path) -> None:
     """A real gateway also covers the connection and keyspace commands, and the fast path."""
     ending = {"quit", "multi", "reset", "subscribe", "psubscribe", "unsubscribe", "punsubscribe"}

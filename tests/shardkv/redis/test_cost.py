@@ -46,7 +46,7 @@ async def warm_clients(world: World) -> list[Client]:
     return clients
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("command", COMMANDS)
 @pytest.mark.parametrize(
     ("each_iteration", "expected"),
@@ -74,7 +74,7 @@ def test_connections_share_frames(
     run_with_gateways(scenario, gateways=1)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("command", COMMANDS)
 def test_a_command_needs_no_task_or_timer(command: str) -> None:
     scheduled: list[str] = []

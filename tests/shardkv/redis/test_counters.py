@@ -7,10 +7,11 @@ import pytest
 
 from tests.support.redis_cluster import World, run_with_gateways
 
+pytestmark = pytest.mark.long
+
 NOT_AN_INTEGER = "ERR value is not an integer or out of range"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("before", [(), ("SET n 5",), ("INCRBY n 6", "INCR n")])
 @pytest.mark.parametrize("clients", [1, 3])
 def test_incr_rejects_a_padded_number_that_is_written_just_before_its_commit(
@@ -38,7 +39,6 @@ def test_incr_rejects_a_padded_number_that_is_written_just_before_its_commit(
     run_with_gateways(scenario, gateways=1)
 
 
-@pytest.mark.slow
 def test_gateways_that_share_a_counter_stop_conflicting() -> None:
     async def scenario(world: World) -> None:
         sent: list[bytes] = []
@@ -63,7 +63,6 @@ def test_gateways_that_share_a_counter_stop_conflicting() -> None:
     run_with_gateways(scenario, gateways=4)
 
 
-@pytest.mark.slow
 def test_one_set_among_many_increments_does_not_suspend_the_check() -> None:
     async def scenario(world: World) -> None:
         kv, unchecked = world.account().kv, []

@@ -9,7 +9,6 @@ from shardkv.errors import VersionMismatch
 from shardkv.redis.outages import GRACE_SECONDS, OUTAGE_SECONDS
 from tests.support.redis_cluster import Client, World, gateway_test, run_with_gateways
 
-pytestmark = pytest.mark.slow
 EXTENSION_SECONDS = 10.0
 
 
@@ -33,6 +32,7 @@ async def reply_after(client: Client, seconds: float) -> Any:
     return await client.next(0.1)
 
 
+@pytest.mark.long
 def test_a_push_that_times_out_before_its_round_gets_tryagain_and_never_runs(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -56,6 +56,7 @@ def test_a_push_that_times_out_before_its_round_gets_tryagain_and_never_runs(
     run_with_gateways(scenario, gateways=1)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("shares_round", [False, True])
 def test_a_push_that_times_out_in_its_round_gets_outcomeunknown(
     shares_round: bool, monkeypatch: pytest.MonkeyPatch
@@ -83,7 +84,6 @@ def test_a_push_that_times_out_in_its_round_gets_outcomeunknown(
     run_with_gateways(scenario, gateways=1)
 
 
-@pytest.mark.smoke
 def test_a_large_round_extends_the_deadline_of_its_requests(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -100,6 +100,7 @@ def test_a_large_round_extends_the_deadline_of_its_requests(
     run_with_gateways(scenario, gateways=1)
 
 
+@pytest.mark.long
 def test_a_waiting_command_that_times_out_is_withdrawn_and_its_connection_closed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -119,6 +120,7 @@ def test_a_waiting_command_that_times_out_is_withdrawn_and_its_connection_closed
     run_with_gateways(scenario, gateways=1)
 
 
+@pytest.mark.long
 def test_a_waiting_command_that_loses_every_conflict_gets_tryagain_at_the_timeout(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -162,7 +164,6 @@ async def test_a_fast_path_increment_gets_tryagain_at_the_store_timeout(world: W
     assert reply.startswith("TRYAGAIN")
 
 
-@pytest.mark.smoke
 @gateway_test
 async def test_a_fast_path_read_starts_its_deadline_after_the_store_timeout(world: World) -> None:
     client = await client_of_a_dead_cluster(world)
@@ -175,6 +176,7 @@ async def test_a_fast_path_read_starts_its_deadline_after_the_store_timeout(worl
         await reply_after(client, timeout + OUTAGE_SECONDS)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("command", ["SET k 1", "GET k", "TTL k"])
 def test_a_fast_path_command_that_its_client_abandons_frees_its_capacity(command: str) -> None:
     """Otherwise outages would use up the account's budget, and it would stay overloaded."""

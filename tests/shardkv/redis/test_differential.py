@@ -27,7 +27,7 @@ from shardkv.redis.server_commands import ARITIES
 from tests.support.redis_keys import use_tiny_segments
 from tests.support.redis_wire import Marked, Wire, is_error, real_server, wired
 
-pytestmark = pytest.mark.retryable
+pytestmark = [pytest.mark.long, pytest.mark.retryable]
 
 GROUPS: Final = {
     "string": "s", "bitmap": "s", "hash": "h", "list": "l", "set": "e", "sorted-set": "z",
@@ -308,7 +308,6 @@ def _is_unforeseen(words: Sequence[str]) -> bool:
     )
 
 
-@pytest.mark.release
 @pytest.mark.parametrize("is_segmented", [False, True])
 def test_random_commands_match_real_redis(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_segmented: bool

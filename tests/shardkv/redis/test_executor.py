@@ -56,7 +56,6 @@ async def test_watched_key_created_and_deleted_during_a_read_aborts_exec(
         assert await kv.get("h") is None
 
 
-@pytest.mark.slow
 @in_loop
 async def test_failed_command_does_not_abort_the_transaction(tmp_path: Path) -> None:
     async with opened(tmp_path) as (kv, executor):
@@ -66,7 +65,7 @@ async def test_failed_command_does_not_abort_the_transaction(tmp_path: Path) -> 
         assert await kv.get("b") == b"1"
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @in_loop
 async def test_concurrent_appends_are_not_lost(tmp_path: Path) -> None:
     async with opened(tmp_path) as (kv, executor):
@@ -88,7 +87,7 @@ async def test_transaction_aborts_if_a_watched_key_was_written(tmp_path: Path) -
         assert await executor.run([wanted[0]], {b"a": version}) is None
 
 
-@pytest.mark.release
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("grows", "shrinks"), [("ZADD k 1 @", "ZPOPMIN k"), ("SADD k @", "SPOP k")]
 )
@@ -105,7 +104,7 @@ async def test_a_collection_of_large_members_grows_and_drains_in_transactions(
         assert await kv.get("k") is None
 
 
-@pytest.mark.release
+@pytest.mark.long
 @in_loop
 async def test_a_large_stream_can_be_consumed_at_once(tmp_path: Path) -> None:
     async with opened(tmp_path) as (_, executor):

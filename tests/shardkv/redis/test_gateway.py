@@ -98,7 +98,7 @@ def test_exec_commits_only_if_watched_keys_are_unchanged(tmp_path: Path) -> None
     asyncio.run(use())
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_keyspace_commands_see_exactly_the_selected_database(tmp_path: Path) -> None:
     async def use() -> None:
         async with served(tmp_path) as (gateway, client):

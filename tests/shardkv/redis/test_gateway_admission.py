@@ -14,8 +14,6 @@ from shardkv.redis.listener import RedisService
 from shardkv.redis.outages import OUTAGE_SECONDS, Deadline, Disconnect
 from tests.support.redis_cluster import gateway_test
 
-pytestmark = pytest.mark.slow
-
 
 @contextmanager
 def saturated(world):
@@ -34,6 +32,7 @@ async def time_out(world, *commands):
     await asyncio.sleep(0.01)
 
 
+@pytest.mark.long
 @gateway_test
 async def test_a_pipeline_waits_and_keeps_its_order(world):
     client = world.client()
@@ -45,6 +44,7 @@ async def test_a_pipeline_waits_and_keeps_its_order(world):
     assert [await client.next() for _ in range(7)] == ["OK", "1", "PONG", "OK", "QUEUED", [2], "2"]
 
 
+@pytest.mark.long
 @gateway_test
 async def test_the_commands_of_a_client_that_timed_out_are_dropped(world):
     with saturated(world):
@@ -82,6 +82,7 @@ async def test_an_increment_is_rejected_only_while_clients_give_up(world):
     assert await client.ask("GET n") == "1"
 
 
+@pytest.mark.long
 @gateway_test
 async def test_a_command_that_is_never_admitted_loses_its_connection(world):
     client = world.client()
@@ -93,6 +94,7 @@ async def test_a_command_that_is_never_admitted_loses_its_connection(world):
     assert await world.client().ask("GET k") is None
 
 
+@pytest.mark.long
 @gateway_test
 async def test_a_light_client_at_the_same_address_overtakes_a_pool(world):
     pool, light = [world.client() for _ in range(50)], world.client()
@@ -150,6 +152,7 @@ async def test_a_blocked_client_holds_no_turn_and_is_not_measured(world):
     assert limit.latency < 0.3
 
 
+@pytest.mark.long
 @gateway_test
 async def test_retries_back_off_while_the_cluster_is_overloaded(world):
     attempts = []

@@ -152,8 +152,7 @@ def cases(kind: str) -> Iterator[Case]:
             yield Case(kind, command.replace("?", "{}").format(*keys))
 
 
-@pytest.mark.smoke("string", "geo", "hyperloglog", "stream")
-@pytest.mark.slow
+@pytest.mark.long_except("string", "geo", "hyperloglog", "stream")
 @pytest.mark.parametrize("kind", TYPES)
 def test_replies_values_and_ttls_are_the_same_as_in_redis(kind: str) -> None:
     found = {
@@ -186,12 +185,12 @@ def check_on_cluster(chosen: list[Case]) -> None:
     run_with_gateways(scenario, gateways=1)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_writes_to_a_stored_string_leave_the_same_ttl_as_in_redis() -> None:
     check_on_cluster([case for case in cases("string") if case.keys == ["a"]])
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("kind", TYPES)
 def test_writes_to_stored_keys_leave_the_same_ttls_as_in_redis(kind: str) -> None:
     check_on_cluster([case for case in cases(kind) if {*case.keys} <= TTLS.keys()])

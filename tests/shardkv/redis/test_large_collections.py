@@ -21,7 +21,7 @@ def tiny(monkeypatch: pytest.MonkeyPatch) -> None:
     use_tiny_segments(monkeypatch)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.usefixtures("tiny")
 def test_a_random_pick_reads_only_the_leaves_of_its_members(
     monkeypatch: pytest.MonkeyPatch,
@@ -42,8 +42,7 @@ def test_a_random_pick_reads_only_the_leaves_of_its_members(
     assert 0 < len(reads) <= 4 * 4  # The tree has four levels of segments.
 
 
-@pytest.mark.smoke("lpop-1")
-@pytest.mark.slow
+@pytest.mark.long_except("lpop-1")
 @pytest.mark.parametrize(("name", "step"), [("lpop", 1), ("rpop", -1)])
 def test_many_pops_in_one_transaction_read_ahead(name: str, step: int) -> None:
     store, items = Keys(), [b"%04d" % at * 250 for at in range(3_000)]
@@ -54,7 +53,7 @@ def test_many_pops_in_one_transaction_read_ahead(name: str, step: int) -> None:
     assert store.rounds <= 10 and store.reads < 90  # The items fill 67 leaves.
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @gateway_test
 async def test_a_collection_with_the_longest_name_grows(world: World) -> None:
     client, items = world.client(), ["x" * 20_000] * 3
@@ -67,7 +66,7 @@ async def test_a_collection_with_the_longest_name_grows(world: World) -> None:
         assert await world.client(1).ask(["LRANGE", key, "0", "-1"]) == items
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.usefixtures("tiny")
 def test_deleting_several_collections_leaves_no_segment(monkeypatch: pytest.MonkeyPatch) -> None:
 
@@ -123,7 +122,7 @@ def test_a_long_list_of_version_0_3_is_read_and_modified() -> None:
     assert needed(store.stored) == {*filter(is_segment_key, store.stored)}
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.usefixtures("tiny")
 @gateway_test
 async def test_export_is_consistent_while_the_collection_changes(world: World) -> None:
@@ -143,7 +142,7 @@ async def test_export_is_consistent_while_the_collection_changes(world: World) -
     assert needed(exported) <= exported.keys()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.usefixtures("tiny")
 @gateway_test
 async def test_a_read_never_returns_a_stale_cached_collection(world: World) -> None:
@@ -173,7 +172,7 @@ async def test_a_read_never_returns_a_stale_cached_collection(world: World) -> N
     assert await reader.ask("ZCARD z") == 0
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.usefixtures("tiny")
 @gateway_test
 async def test_a_stale_cached_collection_causes_no_error(world: World) -> None:
@@ -186,7 +185,7 @@ async def test_a_stale_cached_collection_causes_no_error(world: World) -> None:
         assert await reader.ask("MULTI", "LRANGE q 0 -1", "LLEN q", "EXEC") == [["0000"], 1]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.usefixtures("tiny")
 @pytest.mark.parametrize("command", ["LRANGE q 0 -1", "LREM q 0 none"])
 def test_the_segments_of_a_stale_cached_head_do_not_count_toward_the_limit(
@@ -204,8 +203,7 @@ def test_the_segments_of_a_stale_cached_head_do_not_count_toward_the_limit(
     run_with_gateways(scenario)
 
 
-@pytest.mark.slow
-@pytest.mark.patches
+@pytest.mark.long
 @gateway_test
 async def test_a_cached_head_is_validated_in_the_request_for_its_segment(world: World) -> None:
     reader, kv = world.client(1), world.account(1).kv

@@ -29,9 +29,8 @@ from tests.support.redis_large import (
     tiny,  # noqa: F401
 )
 from tests.support.redis_wire import real_server
-from tests.support.seeds import some
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("tiny")]
+pytestmark = [pytest.mark.long, pytest.mark.usefixtures("tiny")]
 REPLACING = [
     "DEL k",
     "UNLINK k other",
@@ -188,8 +187,7 @@ def test_a_rename_that_fills_the_disk_leaves_no_partial_copy(monkeypatch) -> Non
     run_with_gateways(scenario)
 
 
-@pytest.mark.release
-@pytest.mark.parametrize("seed", some(range(4)))
+@pytest.mark.parametrize("seed", range(4))
 def test_generic_commands_on_large_keys_reply_as_redis_does(
     seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -34,7 +34,7 @@ from tests.support.redis_large import (
 )
 from tests.support.users import OPS, OTHER, READER, WRITER, secret, user
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("tiny")]
+pytestmark = pytest.mark.usefixtures("tiny")
 
 
 class Users:
@@ -87,6 +87,7 @@ def run_scenario(scenario: Callable[[Users], Awaitable[None]]) -> None:
     with_users(main)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", KINDS)
 def test_prefix_permissions_apply_to_large_collections(kind: str) -> None:
     async def scenario(users: Users) -> None:
@@ -113,6 +114,7 @@ def test_prefix_permissions_apply_to_large_collections(kind: str) -> None:
     run_scenario(scenario)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("key", ["web/{tag}", "{web/7}k", "web/a}b", "web/{a", "web/}/list/"])
 def test_permission_on_a_key_with_braces_covers_its_segments(key: str) -> None:
     async def scenario(users: Users) -> None:
@@ -139,6 +141,7 @@ def test_cached_segments_are_not_served_after_a_permission_is_revoked() -> None:
     run_scenario(scenario)
 
 
+@pytest.mark.long
 def test_a_rejected_commit_leaves_no_staged_segments() -> None:
     async def scenario(users: Users) -> None:
         await fill(await users.client(WRITER), "list", "web/k")
@@ -169,7 +172,7 @@ def test_a_head_that_names_an_ordinary_key_as_its_home_is_corrupt() -> None:
     run_scenario(scenario)
 
 
-@pytest.mark.smoke("delete", "modify")
+@pytest.mark.long_except("delete", "modify")
 @pytest.mark.parametrize(
     ("command", "reply"),
     [
@@ -204,7 +207,7 @@ async def is_all_under(users: Users, name: bytes) -> bool:
     return name in rows and all(key.startswith(homes_prefix(name)) for key in rows.keys() - {name})
 
 
-@pytest.mark.smoke("rename-list")
+@pytest.mark.long_except("rename-list")
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize(
     "commands",
@@ -237,6 +240,7 @@ def test_a_renamed_collection_has_only_the_permissions_of_its_new_name(
     run_scenario(scenario)
 
 
+@pytest.mark.long
 def test_a_rename_takes_new_elements_along_and_leaves_deleted_ones_behind() -> None:
     async def scenario(users: Users) -> None:
         ops = await users.client(OPS)
@@ -254,6 +258,7 @@ def test_a_rename_takes_new_elements_along_and_leaves_deleted_ones_behind() -> N
     run_scenario(scenario)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_collection_that_0_9_renamed_moves_with_its_next_write(kind: str) -> None:
     async def scenario(users: Users) -> None:

@@ -40,10 +40,9 @@ from tests.support.redis_large import (
     stored,
     tiny,  # noqa: F401
 )
-from tests.support.seeds import some
 from tests.support.simulated_backups import keys_in
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("tiny")]
+pytestmark = pytest.mark.usefixtures("tiny")
 Row = tuple[bytes, bytes]
 REMOVE = {
     "hash": "HDEL {0} {1}",
@@ -87,8 +86,8 @@ def first_of_window(found: Sequence[str]) -> int:
     return numbers[0]
 
 
-@pytest.mark.release
-@pytest.mark.parametrize("seed", some(range(2)))
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(2))
 def test_backup_contains_consistent_collections(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(world: World) -> None:
         transport = world.cluster.network.transport(Address("operator"))
@@ -139,7 +138,7 @@ async def imported(
     return [each.name for each in tally.skipped]
 
 
-@pytest.mark.release
+@pytest.mark.long
 @gateway_test
 async def test_export_contains_consistent_collections(world: World) -> None:
     async with sliding_windows(world):
@@ -154,6 +153,7 @@ async def test_export_contains_consistent_collections(world: World) -> None:
     assert not await leaked(world.kv)
 
 
+@pytest.mark.long
 @gateway_test
 async def test_an_import_replaces_a_collection_that_is_in_use(world: World) -> None:
     client, items = world.client(), [f"{at:03}" * 30 for at in range(300)]
@@ -171,6 +171,7 @@ async def test_an_import_replaces_a_collection_that_is_in_use(world: World) -> N
     assert not await leaked(world.kv)
 
 
+@pytest.mark.long
 def test_an_import_shares_no_segments_with_a_renamed_collection(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -194,6 +195,7 @@ def test_an_import_shares_no_segments_with_a_renamed_collection(
     run_with_gateways(scenario)
 
 
+@pytest.mark.long
 @gateway_test
 async def test_an_import_fails_if_its_segments_are_collected_before_their_head(
     world: World,
@@ -220,6 +222,7 @@ async def test_an_import_fails_if_its_segments_are_collected_before_their_head(
     assert await members(client, "list", "q") == MEMBERS
 
 
+@pytest.mark.long
 @gateway_test
 async def test_an_import_accepts_segments_that_follow_their_head(world: World) -> None:
     """Version 0.3.0 exported all rows in the order of their keys."""
@@ -231,6 +234,7 @@ async def test_an_import_accepts_segments_that_follow_their_head(world: World) -
     assert await members(world.client(), "list", "copy/q") == MEMBERS
 
 
+@pytest.mark.long
 @gateway_test
 async def test_a_head_and_its_segments_may_be_imported_separately(world: World) -> None:
     """In version 0.3.0, an export of a collection's key did not include its segments."""
@@ -252,6 +256,7 @@ async def test_a_head_and_its_segments_may_be_imported_separately(world: World) 
     assert await members(client, "list", "q") == MEMBERS
 
 
+@pytest.mark.long
 @gateway_test
 async def test_importing_segments_without_their_head_leaves_their_collection_intact(
     world: World,
@@ -271,6 +276,7 @@ async def test_importing_segments_without_their_head_leaves_their_collection_int
     assert await members(world.client(1), "list", "r") == MEMBERS
 
 
+@pytest.mark.long
 @gateway_test
 async def test_a_collection_that_is_replaced_during_its_export_has_the_new_ttl(
     world: World,

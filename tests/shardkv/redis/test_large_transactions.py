@@ -18,7 +18,7 @@ def mset(keys: list[str], value: str) -> list[str]:
     return ["MSET", *[word for key in keys for word in (key, value)]]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @gateway_test
 async def test_set_many_watch_and_del_take_more_than_one_command_of_keys(world: World) -> None:
     client, other = world.client(), world.client(1)
@@ -33,7 +33,7 @@ async def test_set_many_watch_and_del_take_more_than_one_command_of_keys(world: 
     assert await client.ask(["DEL", *KEYS, "absent"]) == 600
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @gateway_test
 async def test_del_counts_its_keys_without_reading_them(world: World) -> None:
     client, cluster = world.client(), world.cluster
@@ -70,7 +70,7 @@ async def test_a_read_only_multi_gets_a_snapshot_of_keys_that_keep_changing(worl
     assert int(values[0]) > 0
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @gateway_test
 async def test_too_many_keys_are_rejected_before_any_is_read(world: World) -> None:
     client = world.client()
@@ -82,7 +82,6 @@ async def test_too_many_keys_are_rejected_before_any_is_read(world: World) -> No
         assert await client.ask(*commands) == "ERR transaction too large: the limit is 32768 keys"
 
 
-@pytest.mark.slow
 @gateway_test
 async def test_a_large_transaction_gets_more_time(world: World) -> None:
     loop, client = asyncio.get_running_loop(), world.client()
@@ -98,7 +97,7 @@ async def test_a_large_transaction_gets_more_time(world: World) -> None:
     assert timeout + 1.9 < loop.time() - begun < timeout + 2.5
 
 
-@pytest.mark.release
+@pytest.mark.long
 def test_ten_thousand_keys_in_mset_multi_and_a_script(tmp_path: Path) -> None:
     keys = [f"key:{number}" for number in range(10_000)]
     script = "for n = 0, 9999 do redis.call('APPEND', 'key:' .. n, '!') end return 1"

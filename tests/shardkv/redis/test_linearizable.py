@@ -91,8 +91,6 @@ def tiny_segments(monkeypatch: pytest.MonkeyPatch) -> None:
     use_tiny_segments(monkeypatch)
 
 
-@pytest.mark.smoke("0")
-@pytest.mark.release
 @pytest.mark.parametrize("seed", some(range(2)))
 def test_history_across_two_gateways_is_linearizable(seed: int) -> None:
     operations = history(seed, 30, kills=False)
@@ -101,7 +99,7 @@ def test_history_across_two_gateways_is_linearizable(seed: int) -> None:
     check_linearizable(operations, Server())
 
 
-@pytest.mark.release
+@pytest.mark.long
 def test_history_is_linearizable_under_leader_kills() -> None:
     operations = history(0, 80, kills=True)
 

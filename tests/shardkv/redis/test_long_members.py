@@ -5,7 +5,7 @@ import pytest
 from shardkv.redis.data.tree_flush import PREFIX_TOO_LONG, SHARED_PREFIX_BYTES
 from tests.support.redis_cluster import World, run_with_gateways
 
-pytestmark = pytest.mark.release
+pytestmark = pytest.mark.long
 COUNT = 12
 
 

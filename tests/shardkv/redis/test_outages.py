@@ -10,7 +10,7 @@ import pytest
 from shardkv.redis.outages import OUTAGE_SECONDS
 from tests.support.redis_cluster import World, gateway_test, run_with_gateways
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 
 @asynccontextmanager

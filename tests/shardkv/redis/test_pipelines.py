@@ -42,7 +42,7 @@ class Slow(Client):
         self.is_heard = True
 
 
-@pytest.mark.release
+@pytest.mark.long
 def test_client_can_send_a_whole_pipeline_before_reading(tmp_path: Path) -> None:
     value = bytes(100_000)
 
@@ -63,7 +63,7 @@ def test_client_can_send_a_whole_pipeline_before_reading(tmp_path: Path) -> None
     asyncio.run(use())
 
 
-@pytest.mark.release
+@pytest.mark.long
 @pytest.mark.parametrize("bound", ["AHEAD_BYTES_MAX", "ALL_AHEAD_BYTES_MAX"])
 def test_full_buffer_pauses_a_client_and_closes_it_only_if_not_reading(
     bound: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
@@ -94,7 +94,7 @@ def test_full_buffer_pauses_a_client_and_closes_it_only_if_not_reading(
     run_with_gateways(scenario, gateways=1)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @gateway_test
 async def test_received_commands_are_executed_after_a_disconnect(world: World) -> None:
     gateway, other = world.gateways[0], world.client(1)
@@ -108,7 +108,7 @@ async def test_received_commands_are_executed_after_a_disconnect(world: World) -
     assert not (gateway.connections or world.account().connections or gateway.held_bytes)
 
 
-@pytest.mark.release
+@pytest.mark.long
 @gateway_test
 async def test_client_kill_drops_pending_commands(world: World) -> None:
     other = world.client()
@@ -160,7 +160,7 @@ def test_large_replies_are_computed_only_as_the_client_reads(
     run_with_gateways(scenario, gateways=1)
 
 
-@pytest.mark.release
+@pytest.mark.long
 def test_pipeline_is_abandoned_soon_after_its_client_disconnects(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

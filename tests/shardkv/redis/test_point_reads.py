@@ -76,7 +76,7 @@ def test_a_second_round_is_needed_only_while_other_keys_are_written(
     run_with_gateways(scenario, gateways=1)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @gateway_test
 async def test_snapshots_that_overflow_a_shared_reply_are_read_again(world: World) -> None:
     reads, _ = await warm_reads(world)

@@ -18,7 +18,7 @@ from shardkv.redis.data.pubsub_messages import (
 from tests.support.redis_cluster import World, gateway_test, run_with_gateways
 
 
-@pytest.mark.release
+@pytest.mark.long
 @gateway_test
 async def test_subscribers_receive_only_messages_published_after_subscribing(world: World) -> None:
     one, two, near, far = world.client(), world.client(), world.client(), world.client(1)
@@ -53,7 +53,7 @@ async def test_subscribers_receive_only_messages_published_after_subscribing(wor
     assert not (await world.kv.list_page(MESSAGES)).rows, "messages end by themselves"
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @gateway_test
 async def test_publish_in_multi_is_atomic_with_its_writes(world: World) -> None:
     subscriber, publisher = world.client(), world.client(1)
@@ -90,7 +90,7 @@ def test_messages_of_a_channel_keep_their_order() -> None:
     in_order(200, kills=False)
 
 
-@pytest.mark.release
+@pytest.mark.long
 def test_messages_arrive_once_and_in_order_under_leader_kills() -> None:
     in_order(1000, kills=True)
 
@@ -110,7 +110,7 @@ def test_small_message_does_not_overtake_large_ones(
     run_with_gateways(scenario)
 
 
-@pytest.mark.release
+@pytest.mark.long
 def test_channels_with_a_common_prefix_share_a_watch(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(world: World) -> None:
         subscriber, names = world.client(), [f"result-{at * 7919 % 1000}" for at in range(60)]

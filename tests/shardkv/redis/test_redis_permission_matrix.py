@@ -148,19 +148,19 @@ def check_examples(directory, kinds, names, *, in_transactions=False):
 ALL_EXAMPLES = {kind: examples(kind) for kind in EXAMPLES}
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_no_command_reaches_beyond_the_users_prefixes(tmp_path):
     check_examples(tmp_path, ALL_EXAMPLES, ["several"])
 
 
-@pytest.mark.release
+@pytest.mark.long
 @pytest.mark.parametrize("in_transactions", [False, True])
 @pytest.mark.parametrize("name", sorted({*USERS} - {"anybody", "no-keys", "writes-all"}))
 def test_no_command_reaches_beyond_the_prefixes_of_any_user(name, in_transactions, tmp_path):
     check_examples(tmp_path, ALL_EXAMPLES, [name], in_transactions=in_transactions)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_every_example_succeeds_with_the_permissions_that_it_states(tmp_path):
     async def scenario(matrix, gateways):
         ops, client = await gateways.client(OPS), await gateways.client(USERS["several"])
@@ -182,8 +182,6 @@ def test_every_example_succeeds_with_the_permissions_that_it_states(tmp_path):
     with_gateway(tmp_path, scenario)
 
 
-@pytest.mark.smoke("reads-all-only")
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["several", "reads-all", "reads-all-only"])
 def test_commands_for_a_whole_database_need_permission_for_all_of_it(name, tmp_path):
     async def scenario(matrix, gateways):

@@ -9,7 +9,7 @@ import pytest
 from shardkv.redis.outages import GRACE_SECONDS
 from tests.support.redis_cluster import World, gateway_test, run_with_gateways
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 
 @asynccontextmanager

@@ -175,7 +175,7 @@ def test_redis_could_have_given_the_replies_of_a_concurrent_history(
     check_history(port, workload, 0, 25)
 
 
-@pytest.mark.release
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(1, 5))
 @pytest.mark.parametrize("workload", WORKLOADS)
 def test_redis_could_have_given_the_replies_of_a_long_history(

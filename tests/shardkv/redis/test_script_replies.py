@@ -13,7 +13,7 @@ from shardkv.redis.listener import serving
 from tests.support.redis_keys import session
 from tests.support.redis_wire import Wire, is_error, real_server, wired
 
-pytestmark = [pytest.mark.slow, pytest.mark.gate, pytest.mark.retryable]
+pytestmark = [pytest.mark.long, pytest.mark.retryable]
 
 HELPERS = (
     "local function all(...) local r = {} for i = 1, select('#', ...) do "

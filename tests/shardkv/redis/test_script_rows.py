@@ -25,7 +25,7 @@ from shardkv.store.async_store import AsyncStore
 from tests.support.redis_keys import format_reply
 from tests.support.redis_scenarios import in_loop, no_rows
 
-pytestmark = [pytest.mark.slow, pytest.mark.retryable]
+pytestmark = pytest.mark.retryable
 
 
 @asynccontextmanager
@@ -64,6 +64,7 @@ def requests(monkeypatch: pytest.MonkeyPatch) -> list[RowRequest]:
     return found
 
 
+@pytest.mark.long
 @in_loop
 async def test_independent_keys_are_read_together_and_dependent_keys_in_order(
     tmp_path: Path, requests: list[RowRequest]
@@ -79,7 +80,6 @@ async def test_independent_keys_are_read_together_and_dependent_keys_in_order(
         assert await reply(batcher, script(chain + " return at")) == '"12"'
 
 
-@pytest.mark.smoke
 @in_loop
 async def test_a_guessed_key_that_must_not_be_read_does_not_fail_the_script(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, requests: list[RowRequest]
@@ -105,6 +105,7 @@ async def test_a_guessed_key_that_must_not_be_read_does_not_fail_the_script(
             await reply(batcher, script(text.format(20)))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "reaction",
     ["return 'torn'", "error('torn')", "while true do end", "redis.call('SET', 'torn', 1)"],
@@ -131,6 +132,7 @@ async def test_script_result_from_an_inconsistent_read_is_discarded(
         assert await kv.get("torn") is None
 
 
+@pytest.mark.long
 @in_loop
 async def test_script_waiting_for_rows_neither_times_out_nor_blocks_others(
     monkeypatch: pytest.MonkeyPatch,
@@ -160,6 +162,7 @@ async def test_script_waiting_for_rows_neither_times_out_nor_blocks_others(
         await user.close()
 
 
+@pytest.mark.long
 @in_loop
 async def test_scripts_on_one_key_share_a_commit_but_no_state_or_failure(tmp_path: Path) -> None:
     # The call returns the previous setting, which is 200 in a new interpreter.
@@ -179,6 +182,7 @@ async def test_scripts_on_one_key_share_a_commit_but_no_state_or_failure(tmp_pat
         assert (first, last) == ("17", "18") and error.startswith("ERR")
 
 
+@pytest.mark.long
 @in_loop
 async def test_a_worker_does_not_reuse_a_value_that_was_never_committed() -> None:
     user, push = scripts.Scripts(), script("return redis.call('RPUSH', 'k', 'x')", "k")
@@ -193,6 +197,7 @@ async def test_a_worker_does_not_reuse_a_value_that_was_never_committed() -> Non
         await user.close()
 
 
+@pytest.mark.long
 @in_loop
 async def test_a_retry_reads_the_discovered_keys_in_advance(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, requests: list[RowRequest]

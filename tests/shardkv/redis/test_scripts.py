@@ -166,7 +166,7 @@ def test_worker_is_killed_if_its_client_cancels_during_startup(
 
 
 @pytest.mark.retryable
-@pytest.mark.release
+@pytest.mark.long
 def test_script_that_reads_unbounded_keys_is_aborted(tmp_path: Path) -> None:
     async def use() -> None:
         async with (
@@ -190,7 +190,7 @@ def test_script_that_reads_unbounded_keys_is_aborted(tmp_path: Path) -> None:
 
 
 @pytest.mark.retryable
-@pytest.mark.release
+@pytest.mark.long
 def test_scripts_list_keys(tmp_path: Path) -> None:
     scanning = """
         local cursor, count = '0', 0
@@ -268,7 +268,7 @@ def test_unpack_takes_as_many_items_as_job_queues_pass() -> None:
     assert evaluated(Keys(), "return select('#', unpack({}, 1, 7900))") == "7900"
 
 
-@pytest.mark.release
+@pytest.mark.long
 def test_redis_gives_the_expected_replies(tmp_path: Path) -> None:
     async def compare(port: int) -> None:
         async with wired(port) as wire:
@@ -345,7 +345,7 @@ def processes(monkeypatch: pytest.MonkeyPatch) -> list[asyncio.subprocess.Proces
     return started
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.retryable
 def test_a_process_serves_one_user_and_idle_processes_are_bounded(
     processes: list[asyncio.subprocess.Process], monkeypatch: pytest.MonkeyPatch
@@ -406,7 +406,7 @@ def test_a_gateway_without_scripts_refuses_them_and_serves_the_rest(
     assert processes == []
 
 
-@pytest.mark.release
+@pytest.mark.long
 def test_the_flag_turns_scripts_off_and_the_log_says_so(tmp_path: Path) -> None:
     cluster, port = Cluster(tmp_path, nodes=1, replicas=1), free_port()
 
@@ -432,7 +432,7 @@ def test_the_flag_turns_scripts_off_and_the_log_says_so(tmp_path: Path) -> None:
 
 
 @pytest.mark.retryable
-@pytest.mark.release
+@pytest.mark.long
 def test_eval_works_from_redis_py_and_an_endless_script_is_killed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -24,7 +24,7 @@ from tests.support.redis_large import (
     tiny,  # noqa: F401
 )
 
-pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("tiny")]
+pytestmark = pytest.mark.usefixtures("tiny")
 NATIVE_VALUES = [b"", b"k", b"other", b"missing", b'{"a": 1}', b"x" * 5000, MARK, MARK + b"\x90"]
 
 
@@ -32,7 +32,6 @@ async def versions(world: World) -> dict[bytes, int]:
     return {row.key: row.version async for row in world.kv._internals.list_stored(b"{")}
 
 
-@pytest.mark.smoke
 @gateway_test
 async def test_native_keys_in_the_form_of_segments_are_never_changed(world: World) -> None:
     client, kv = world.client(), world.kv
@@ -54,7 +53,6 @@ async def test_native_keys_in_the_form_of_segments_are_never_changed(world: Worl
         assert await versions(world) == before, command
 
 
-@pytest.mark.smoke
 @gateway_test
 async def test_a_segment_that_is_overwritten_between_two_looks_is_kept(world: World) -> None:
     home = b"{k}/list/0123456789abcdef"
@@ -69,6 +67,7 @@ async def test_a_segment_that_is_overwritten_between_two_looks_is_kept(world: Wo
     assert await stored(world.kv) == {home + b"/2": b"native"}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", KINDS)
 def test_an_expired_collection_of_0_4_is_collected(kind: str, monkeypatch) -> None:
     async def scenario(world: World) -> None:
@@ -106,6 +105,7 @@ def test_the_collector_recognizes_a_new_home_only_for_its_own_key(name: bytes) -
     assert is_home_of(home, name) and not is_home_of(home, b"other")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("value", [None, b"", b"other", b"x" * 5000], ids=lambda v: repr(v)[:9])
 def test_a_collection_whose_home_was_damaged_keeps_its_segments(value: bytes | None) -> None:
     async def scenario(world: World) -> None:
@@ -122,6 +122,7 @@ def test_a_collection_whose_home_was_damaged_keeps_its_segments(value: bytes | N
     run_with_gateways(scenario)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", KINDS)
 def test_deleting_segments_by_name_gives_an_error_that_del_repairs(kind: str) -> None:
     async def scenario(world: World) -> None:

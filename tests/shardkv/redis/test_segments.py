@@ -19,7 +19,6 @@ from shardkv.redis.data.values import decode_value
 from tests.support.redis_cluster import Client, World, gateway_test, run_with_gateways
 from tests.support.redis_keys import Keys, format_reply, needed, use_tiny_segments
 from tests.support.redis_large import rename_in_place
-from tests.support.seeds import some
 
 MANY = " m" * 12
 COMMANDS = {
@@ -65,9 +64,9 @@ def normalized(call: Call, answer: Any) -> str:
     return format_reply(answer)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("kind", COMMANDS)
-@pytest.mark.parametrize("seed", some(range(4)))
+@pytest.mark.parametrize("seed", range(4))
 def test_a_segmented_collection_answers_like_a_small_one(
     kind: str, seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -123,7 +122,7 @@ ADD = {
 }
 
 
-@pytest.mark.release
+@pytest.mark.long
 @pytest.mark.parametrize("kind", ADD)
 def test_a_write_to_a_large_collection_reads_and_writes_little(kind: str) -> None:
     store = Keys()
@@ -138,7 +137,7 @@ def test_a_write_to_a_large_collection_reads_and_writes_little(kind: str) -> Non
     assert store.reads < 500 * 4 and store.written < 500 * 16 * KIB
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_pipelined_commands_read_their_segments_together() -> None:
     store = Keys()
     store.run(ADD["hash"](range(30_000)))
@@ -177,7 +176,7 @@ def test_inserts_at_the_middle_of_a_list_keep_its_keys_short() -> None:
     assert sum(map(len, store.stored.values())) < 40_000 + 400 * 40
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_drained_queue_leaves_nothing_behind() -> None:
     store, items = Keys(), [b"%04d" % at * 2_500 for at in range(150)]
     for item in items:
@@ -220,7 +219,7 @@ def test_head_copied_to_another_key_cannot_access_the_segments() -> None:
     assert format_reply(store.ask(b"GET", max(store.stored))).startswith("ERR keys of this form")
 
 
-@pytest.mark.release
+@pytest.mark.long
 @gateway_test
 async def test_lists_of_any_length_are_renamed(world: World) -> None:
     client, item = world.client(), "x" * 1000
@@ -260,7 +259,7 @@ async def filled(client: Client, key: str = "q", items: Sequence[str] = ITEMS) -
     return await client.ask(["RPUSH", key, *items])
 
 
-@pytest.mark.release
+@pytest.mark.long
 @pytest.mark.usefixtures("small")
 @gateway_test
 async def test_segments_are_hidden_and_deleted_with_their_list(world: World) -> None:
@@ -284,7 +283,7 @@ async def test_segments_are_hidden_and_deleted_with_their_list(world: World) -> 
     assert needed(left) == left.keys() - {b"r"}
 
 
-@pytest.mark.release
+@pytest.mark.long
 @pytest.mark.usefixtures("small")
 @gateway_test
 async def test_reader_retries_if_its_segments_are_deleted_concurrently(world: World) -> None:
@@ -303,7 +302,7 @@ async def test_reader_retries_if_its_segments_are_deleted_concurrently(world: Wo
     await taking
 
 
-@pytest.mark.release
+@pytest.mark.long
 @pytest.mark.usefixtures("small")
 def test_queue_stays_consistent_wherever_its_gateway_crashes(
     monkeypatch: pytest.MonkeyPatch,
@@ -353,7 +352,7 @@ def test_queue_stays_consistent_if_its_commit_fails(monkeypatch: pytest.MonkeyPa
     run_with_gateways(scenario)
 
 
-@pytest.mark.release
+@pytest.mark.long
 @pytest.mark.usefixtures("small")
 def test_segments_of_an_expired_list_are_collected(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(world: World) -> None:
@@ -376,7 +375,7 @@ def test_segments_of_an_expired_list_are_collected(monkeypatch: pytest.MonkeyPat
     run_with_gateways(scenario)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.usefixtures("small")
 @pytest.mark.parametrize("exists", [False, True])
 def test_a_sweep_between_staging_and_commit_loses_nothing(
@@ -407,9 +406,9 @@ def test_a_sweep_between_staging_and_commit_loses_nothing(
     run_with_gateways(scenario)
 
 
-@pytest.mark.release
+@pytest.mark.long
 @pytest.mark.usefixtures("small")
-@pytest.mark.parametrize("seed", some(range(6)))
+@pytest.mark.parametrize("seed", range(6))
 def test_concurrent_writers_and_sweeps_lose_nothing_while_leaders_die(seed: int) -> None:
     async def scenario(world: World) -> None:
         added: set[str] = set()
@@ -447,7 +446,7 @@ def test_concurrent_writers_and_sweeps_lose_nothing_while_leaders_die(seed: int)
     run_with_gateways(scenario, seed=seed)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.usefixtures("small")
 @gateway_test
 async def test_a_large_command_may_outlast_the_timeout_while_it_makes_progress(

@@ -32,7 +32,7 @@ def test_an_oversized_request_is_skipped(
     assert isinstance(found[0], OversizedRequest) and found[1:] == [[b"PING"]] and parser.is_idle
 
 
-@pytest.mark.release
+@pytest.mark.long
 def test_client_still_sending_an_oversized_request_receives_the_error(tmp_path: Path) -> None:
     value = bytes(20 * 2**20)
 
@@ -55,7 +55,7 @@ def test_client_still_sending_an_oversized_request_receives_the_error(tmp_path: 
     asyncio.run(use())
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @gateway_test
 async def test_incr_rejects_what_only_the_python_api_accepts(world: World) -> None:
     client = world.client()
@@ -67,7 +67,7 @@ async def test_incr_rejects_what_only_the_python_api_accepts(world: World) -> No
         assert await world.kv.add("n") == int(text) + 1
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @gateway_test
 async def test_incr_reads_a_counter_only_once(world: World) -> None:
     client, kv, reads = world.client(), world.account().kv, []
@@ -106,7 +106,7 @@ def test_getkeys_finds_keys_at_variable_positions(command: str, keys: str) -> No
     assert all_keys(Call(name.decode(), args)) == keys.encode().split()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @gateway_test
 async def test_info_reports_memory_cpu_and_hits(world: World) -> None:
     client = world.client()

@@ -12,7 +12,8 @@ from shardkv import aio
 from shardkv.redis.listener import serving
 from tests.support.redis_cluster import World, gateway_test
 from tests.support.redis_wire import Wire, real_server, wired
-from tests.support.seeds import some
+
+pytestmark = pytest.mark.long
 
 COMMANDS = """XADD s NEXT f v|XADD s NEXT f v|XDEL s ID|XACK s g ID|XGROUP SETID s g ID
 XREADGROUP GROUP g NAME COUNT 2 STREAMS s >|XREADGROUP GROUP g NAME STREAMS s >
@@ -26,7 +27,6 @@ XAUTOCLAIM s g NAME 0 ID COUNT 2|XAUTOCLAIM s g NAME 0 0 COUNT 1 JUSTID
 XAUTOCLAIM s g NAME 9999999 0|XGROUP CREATECONSUMER s g NAME|XGROUP DELCONSUMER s g NAME"""
 
 
-@pytest.mark.slow
 @gateway_test
 async def test_rereading_a_pending_entry_counts_as_a_delivery(world: World) -> None:
     client = world.client()
@@ -53,8 +53,7 @@ async def effect_of(wire: Wire, command: list[str]) -> Any:
     return reply, pending, [(consumer[1], consumer[3] >= began) for consumer in group[-1]]
 
 
-@pytest.mark.release
-@pytest.mark.parametrize("seed", some(range(3)))
+@pytest.mark.parametrize("seed", range(3))
 def test_delivery_counts_and_idle_times_match_redis(tmp_path: Path, seed: int) -> None:
     rng, templates = Random(seed), COMMANDS.replace("\n", "|").split("|")
 

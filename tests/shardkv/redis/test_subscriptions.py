@@ -13,8 +13,7 @@ from shardkv.redis.subscriber_counts import REGISTRATION_SECONDS, LocalCounts, S
 from tests.support.redis_cluster import World, gateway_test, run_with_gateways
 
 
-@pytest.mark.smoke("False-SUBSCRIBE-0")
-@pytest.mark.slow
+@pytest.mark.long_except("False-SUBSCRIBE-0")
 @pytest.mark.parametrize(("command", "gateway"), [("SUBSCRIBE", 0), ("PSUBSCRIBE", 1)])
 @pytest.mark.parametrize("is_watched", [False, True])
 def test_a_subscription_starts_when_it_is_read(
@@ -36,7 +35,7 @@ def test_a_subscription_starts_when_it_is_read(
     run_with_gateways(scenario)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @gateway_test
 async def test_a_queued_subscription_skips_what_earlier_commands_covered(world: World) -> None:
     client = world.client()
@@ -61,7 +60,7 @@ async def test_client_reply_off_does_not_suppress_confirmations(world: World) ->
     ]  # fmt: skip
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @gateway_test
 async def test_a_busy_publisher_counts_every_acknowledged_change(world: World) -> None:
     async def keep_reading() -> None:
@@ -80,7 +79,7 @@ async def test_a_busy_publisher_counts_every_acknowledged_change(world: World) -
     reading.cancel()
 
 
-@pytest.mark.release
+@pytest.mark.long
 @gateway_test
 async def test_registrations_last_as_long_as_their_gateway(world: World) -> None:
     far = world.client(1)

@@ -11,7 +11,6 @@ from shardkv.redis.data import tree_flush
 from shardkv.redis.data.segments import decode_segment, node_fields, node_from_fields, unpack
 from shardkv.redis.data.tree import Branch, Tree
 from tests.support.redis_keys import use_tiny_segments
-from tests.support.seeds import some
 
 KEYS = {
     "bytes": lambda rng: rng.randbytes(1) + bytes(rng.randrange(3)) + b"abcd"[: rng.randrange(5)],
@@ -60,9 +59,9 @@ class Stored:
             yield from self.numbers(decode_segment(self.segments[child.number]))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("kind", KEYS)
-@pytest.mark.parametrize("seed", some(range(20)))
+@pytest.mark.parametrize("seed", range(20))
 def test_a_tree_behaves_like_a_sorted_dictionary(kind, seed, monkeypatch):
     use_tiny_segments(monkeypatch)
     rng, stored, model, height = Random(seed), Stored(is_hashed=kind == "bytes"), {}, 0
@@ -96,7 +95,7 @@ def test_a_tree_behaves_like_a_sorted_dictionary(kind, seed, monkeypatch):
     assert height >= 2
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_tree_shrinks_with_its_content():
     stored, keys = Stored(), [(number,) for number in range(30_000)]
     stored.tree.insert([(key, 1) for key in keys])
@@ -124,7 +123,7 @@ def test_a_long_range_is_removed_without_reading_it():
     assert [key for (key,), _ in stored.tree.slice(8, 12)] == [8, 9, 19_990, 19_991]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_keys_with_a_long_common_prefix_do_not_make_an_endless_tree():
     stored, keys = Stored(), [bytes(100_000) + b"%02d" % number for number in range(40)]
     stored.tree.insert([(key, 1) for key in keys])
@@ -134,7 +133,7 @@ def test_keys_with_a_long_common_prefix_do_not_make_an_endless_tree():
     assert stored.tree.find(keys) == dict.fromkeys(keys, 1)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("order", [sorted, reversed, list])
 def test_keys_that_share_a_long_prefix_keep_the_tree_shallow(order):
     prefix, stored = bytes(tree_flush.SHARED_PREFIX_BYTES), Stored()

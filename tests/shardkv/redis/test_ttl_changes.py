@@ -8,7 +8,6 @@ import pytest
 
 from tests.support.redis_cluster import Client, World, gateway_test, run_with_gateways
 
-pytestmark = pytest.mark.slow
 EXTENSIONS: dict[str, Callable[[World], Awaitable[Any]]] = {
     "same gateway": lambda world: world.client(0).ask("EXPIRE k 3600"),
     "other gateway": lambda world: world.client(1).ask("EXPIRE k 3600"),
@@ -45,6 +44,7 @@ async def has_an_hour(client: Client, key: str) -> bool:
     return 3500 < await client.ask(f"TTL {key}") <= 3600
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("extend", EXTENSIONS.values(), ids=list(EXTENSIONS))
 def test_a_list_that_is_being_written_survives_its_old_deadline(extend) -> None:
     async def scenario(world: World) -> None:
@@ -60,6 +60,7 @@ def test_a_list_that_is_being_written_survives_its_old_deadline(extend) -> None:
     run_with_gateways(scenario)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("pause", [after_next_read, before_next_commit])
 @pytest.mark.parametrize("way", ["other gateway", "native expire"])
 def test_a_gateway_that_is_paused_past_the_old_deadline_keeps_the_list(way: str, pause) -> None:
@@ -78,6 +79,7 @@ def test_a_gateway_that_is_paused_past_the_old_deadline_keeps_the_list(way: str,
     run_with_gateways(scenario)
 
 
+@pytest.mark.long
 @gateway_test
 async def test_a_jump_of_the_gateways_clock_expires_nothing(world: World) -> None:
     client, executor = world.client(0), world.account(0).batcher.executor
@@ -93,7 +95,7 @@ async def test_a_jump_of_the_gateways_clock_expires_nothing(world: World) -> Non
     assert await has_an_hour(world.client(1), "new")
 
 
-@pytest.mark.smoke("SUNIONSTORE k source")
+@pytest.mark.long_except("SUNIONSTORE k source")
 @pytest.mark.parametrize(
     "commands",
     [
@@ -121,6 +123,7 @@ def test_a_replaced_key_loses_a_ttl_that_was_set_after_it_was_read(commands: lis
     run_with_gateways(scenario, gateways=1)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("command", "key"), [("RENAME k new", "new"), ("EXPIRE k 90 GT", "k")])
 def test_a_command_that_used_the_old_ttl_runs_again(command: str, key: str) -> None:
     async def scenario(world: World) -> None:
@@ -135,6 +138,7 @@ def test_a_command_that_used_the_old_ttl_runs_again(command: str, key: str) -> N
     run_with_gateways(scenario)
 
 
+@pytest.mark.long
 @gateway_test
 async def test_every_command_treats_a_key_as_absent_once_its_ttl_has_elapsed(world: World) -> None:
     client = world.client(0)
@@ -160,6 +164,7 @@ async def test_every_command_treats_a_key_as_absent_once_its_ttl_has_elapsed(wor
         assert await client.ask("TTL k") < 0, command
 
 
+@pytest.mark.long
 @gateway_test
 async def test_watch_detects_a_ttl_change_and_an_elapsed_ttl(world: World) -> None:
     client = world.client(0)
@@ -173,6 +178,7 @@ async def test_watch_detects_a_ttl_change_and_an_elapsed_ttl(world: World) -> No
         assert await client.ask("MULTI", "SET other v", "EXEC") is None
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("before", [None, 100])
 @pytest.mark.parametrize("after", [None, 50, 100, 200, "unchanged"])
 def test_watch_detects_a_native_ttl_change(before: int | None, after: Any) -> None:
@@ -190,7 +196,6 @@ def test_watch_detects_a_native_ttl_change(before: int | None, after: Any) -> No
     run_with_gateways(scenario, gateways=1)
 
 
-@pytest.mark.smoke
 @gateway_test
 async def test_a_key_whose_expiry_the_store_postpones_stays_whole(world: World) -> None:
     client = world.client(0)
@@ -216,6 +221,7 @@ async def restart_leader(world: World, gid: int) -> None:
         await leader.start()
 
 
+@pytest.mark.long
 @gateway_test
 async def test_a_merge_of_siblings_keeps_a_ttl_that_was_set_just_before_it(world: World) -> None:
     kv = world.account(0).kv
@@ -227,6 +233,7 @@ async def test_a_merge_of_siblings_keeps_a_ttl_that_was_set_just_before_it(world
     assert await has_an_hour(world.client(0), "k")
 
 
+@pytest.mark.long
 @gateway_test
 async def test_rotating_a_list_with_one_item_keeps_its_ttl(world: World) -> None:
     client = world.client()
@@ -237,6 +244,7 @@ async def test_rotating_a_list_with_one_item_keeps_its_ttl(world: World) -> None
         assert await client.ask("LRANGE k 0 -1") == ["a"] and await has_an_hour(client, "k")
 
 
+@pytest.mark.long
 @gateway_test
 async def test_a_shard_migration_does_not_extend_a_ttl(world: World) -> None:
     _, controller = clients = world.cluster.client()

@@ -17,7 +17,6 @@ ANSWERS = [*session(Path(__file__).with_name("answers.txt").read_text())]
 """The replies that `record.py` recorded from Redis 7.0.15."""
 
 
-@pytest.mark.slow
 def test_replies_match_redis() -> None:
     store = Keys()
     answers = []
@@ -70,7 +69,7 @@ def test_replaying_stored_effects_reproduces_the_value(seed: int) -> None:
     assert len(kinds) > 4, "most commands were refused"
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_changes_are_appended_until_the_value_is_compacted() -> None:
     store = Keys()
     store.ask(b"HSET", b"h", *[b"%020d" % at for at in range(1_000)])

@@ -13,6 +13,8 @@ from shardkv.redis.data.values import Segment, decode_value
 from shardkv.redis.value_cache import ValueCache
 from tests.support.redis_keys import Keys
 
+pytestmark = pytest.mark.long
+
 LIMIT = 2 * MIB
 SHAPES = {
     "hash": ("hset", lambda text: [text, text]),
@@ -35,7 +37,6 @@ def stored_values(shape: str, count: int, width: int) -> dict[bytes, bytes]:
     return {key: data for key, data in store.stored.items() if data.startswith(MARK)}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("shape", SHAPES)
 @pytest.mark.parametrize(("count", "width"), [(2, 4), (400, 4), (5_000, 4), (2_500, 100)])
 def test_a_full_cache_occupies_about_its_limit(shape: str, count: int, width: int) -> None:

@@ -47,7 +47,7 @@ async def test_blocking_commands_wake_on_a_write_at_another_gateway(world: World
     assert world.gateways[0].accounts.blocked == 0
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @gateway_test
 async def test_blocking_command_times_out_and_the_pipeline_continues(world: World) -> None:
     client, time = world.client(), asyncio.get_running_loop().time
@@ -59,7 +59,7 @@ async def test_blocking_command_times_out_and_the_pipeline_continues(world: Worl
     assert [await client.next() for _ in range(4)] == [1, "OK", "QUEUED", [None]]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @gateway_test
 async def test_waiters_are_served_in_fifo_order(world: World) -> None:
     clients = [await waiting(world, "BLPOP q 0") for _ in range(30)]
@@ -73,7 +73,6 @@ async def test_waiters_are_served_in_fifo_order(world: World) -> None:
     assert [(await each.next())[1] for each in (*clients, late)] == [*map(str, range(31))]
 
 
-@pytest.mark.patches
 def test_push_between_the_read_and_the_watch_wakes_the_waiter(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -130,7 +129,7 @@ async def test_waiter_that_cannot_pop_wakes_the_next_waiter(world: World) -> Non
     assert (await other.ask("BLPOP a 0")).startswith("WRONGTYPE")
 
 
-@pytest.mark.release
+@pytest.mark.long
 @gateway_test
 async def test_a_client_can_be_unblocked(world: World) -> None:
     client, other = world.client(), world.client()
@@ -143,7 +142,7 @@ async def test_a_client_can_be_unblocked(world: World) -> None:
         assert await client.next() == answer
 
 
-@pytest.mark.release
+@pytest.mark.long
 def test_keys_beyond_the_bound_on_watches_are_served(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(world: World) -> None:
         clients = [await waiting(world, f"BLPOP q{at} 0") for at in range(4)]
@@ -193,14 +192,14 @@ def crowd(count: int, kills: bool = False, seed: int = 1) -> dict[str, Any]:
     return run_with_gateways(scenario, gateways=3, seed=seed)
 
 
-@pytest.mark.release
+@pytest.mark.long
 def test_a_hundred_clients_share_a_queue_through_three_gateways() -> None:
     figures = crowd(10)
 
     assert figures["commits"] < 1000 / 5 and figures["lost"] < 3 * figures["commits"], figures
 
 
-@pytest.mark.release
+@pytest.mark.long
 def test_each_element_is_popped_once_while_leaders_die() -> None:
     crowd(60, kills=True)
 
@@ -233,8 +232,7 @@ async def test_busy_gateway_does_not_starve_another(world: World) -> None:
         task.cancel()
 
 
-@pytest.mark.release
-@pytest.mark.patches
+@pytest.mark.long
 def test_busy_gateway_does_not_starve_another_with_slow_reads(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

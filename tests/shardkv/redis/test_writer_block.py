@@ -9,7 +9,7 @@ from shardkv.redis import committer
 from shardkv.redis.writer_block import BLOCK_SECONDS_MAX, WriterBlock
 from tests.support.redis_cluster import World, gateway_test, run_with_gateways
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 
 @pytest.mark.parametrize(

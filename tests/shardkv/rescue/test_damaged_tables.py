@@ -22,9 +22,8 @@ from tests.support.rescues import (
     rows_of,
     value_of,
 )
-from tests.support.seeds import some
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 SHARDS = 4
 KEYS = [f"key/{number:04}" for number in range(1200)]
@@ -121,7 +120,7 @@ def test_uncertain_values_are_copied_on_request_and_still_listed(
     assert lost_in(new)["key/0600"] is Reason.DAMAGED_TABLE
 
 
-@pytest.mark.parametrize("seed", some(range(40), 2))
+@pytest.mark.parametrize("seed", range(40))
 def test_the_report_covers_all_that_random_damage_to_a_table_takes(
     seed: int, layered: Layered, tmp_path: Path
 ) -> None:
@@ -163,7 +162,7 @@ def test_a_lost_manifest_fails_the_rescue_and_leaves_nothing(
 
 
 @pytest.mark.parametrize("database", ["log", "data"])
-@pytest.mark.parametrize("step", some([16, 1], 1))
+@pytest.mark.parametrize("step", [16, 1])
 def test_a_damaged_byte_of_a_manifest_is_named(database: str, step: int, tmp_path: Path) -> None:
     """Only that of the data may fail the rescue."""
     with shardkv.open(tmp_path / "store", shards=1) as kv:

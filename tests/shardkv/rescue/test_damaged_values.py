@@ -51,13 +51,11 @@ from tests.support.rescues import (
     value_of,
     without,
 )
-from tests.support.seeds import some
-
-pytestmark = pytest.mark.slow
 
 LARGE = value_of("large", OWN_FILE_BYTES)
 
 
+@pytest.mark.long
 def test_a_rescue_keeps_versions_ttls_locks_and_writes_that_are_only_logged(tmp_path: Path) -> None:
     new = tmp_path / "new"
     with shardkv.open(tmp_path / "live", shards=4) as kv:
@@ -90,6 +88,7 @@ def truncate(file: Path) -> None:
     file.write_bytes(file.read_bytes()[:100])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("damage", [Path.unlink, truncate])
 def test_a_lost_file_takes_only_its_key_whose_version_does_not_go_back(
     damage: Callable[[Path], None], tmp_path: Path
@@ -111,6 +110,7 @@ def test_a_lost_file_takes_only_its_key_whose_version_does_not_go_back(
         assert kv.put("large", "again", if_version=0) > version
 
 
+@pytest.mark.long
 def test_a_damaged_batch_file_takes_only_the_values_that_fail_their_checksum(
     tmp_path: Path,
 ) -> None:
@@ -128,6 +128,7 @@ def test_a_damaged_batch_file_takes_only_the_values_that_fail_their_checksum(
     assert rows_of(new) == without(expected, ["k7"])
 
 
+@pytest.mark.long
 def test_logged_writes_to_damaged_keys_are_applied_unless_they_need_the_lost_value(
     tmp_path: Path,
 ) -> None:
@@ -159,6 +160,7 @@ def test_logged_writes_to_damaged_keys_are_applied_unless_they_need_the_lost_val
         assert kv.put("inexact", "next") > version
 
 
+@pytest.mark.long
 def test_logged_writes_are_applied_although_their_session_cannot_be_read(tmp_path: Path) -> None:
     old, new, session = tmp_path / "old", tmp_path / "new", 2
     with shardkv.open(old, shards=1) as kv:
@@ -195,7 +197,8 @@ def write_randomly(kv: shardkv.Store, rng: Random, keys: list[str]) -> None:
         rng.choice(writes)()
 
 
-@pytest.mark.parametrize("seed", some(range(20), 1))
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(20))
 def test_after_random_logged_writes_every_key_is_current_or_listed(
     seed: int, tmp_path: Path
 ) -> None:
@@ -222,6 +225,7 @@ def test_after_random_logged_writes_every_key_is_current_or_listed(
         assert version == expected[key][1] or version > CONFIG_SPAN, key
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_missing", [False, True], ids=["flipped", "missing"])
 def test_a_lost_log_entry_is_reported_and_later_entries_are_applied(
     is_missing: bool, tmp_path: Path
@@ -264,6 +268,7 @@ def test_a_log_that_is_behind_its_promise_makes_the_rescue_partial(tmp_path: Pat
     assert list(rows_of(tmp_path / "new")) == ["first"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("damage", ["directory", "tables", "wal"])
 def test_flushed_keys_are_rescued_without_the_log(damage: str, tmp_path: Path) -> None:
     old, logged = tmp_path / "old", value_of("logged", 100)
@@ -287,6 +292,7 @@ def test_flushed_keys_are_rescued_without_the_log(damage: str, tmp_path: Path) -
     assert without(rows_of(tmp_path / "new"), ["logged"]) == expected
 
 
+@pytest.mark.long
 def test_a_lost_chunk_takes_its_file_and_no_other(tmp_path: Path) -> None:
     old, new = tmp_path / "old", tmp_path / "new"
     contents = {name: value_of(name, 3 * CHUNK_BYTES) for name in ("broken", "whole")}
@@ -323,6 +329,7 @@ def ask_redis(store: Path, *commands: list[str]) -> list[object]:
     return asyncio.run(ask())
 
 
+@pytest.mark.long
 def test_a_lost_segment_takes_its_collection_and_no_other(tmp_path: Path) -> None:
     old, new = tmp_path / "old", tmp_path / "new"
     with shardkv.open(old, shards=4) as kv:
@@ -343,6 +350,7 @@ def test_a_lost_segment_takes_its_collection_and_no_other(tmp_path: Path) -> Non
     assert replies == [0, items["whole"]]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("outcome", ["committed", "aborted", "unknown"])
 @pytest.mark.parametrize("locks_range", [False, True])
 def test_a_prepared_transaction_ends_as_its_home_shard_decided(
@@ -380,6 +388,7 @@ def test_a_prepared_transaction_ends_as_its_home_shard_decided(
         kv.put_many({f"d{number}": "not locked" for number in range(8)}, timeout=1)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_frozen", [False, True], ids=["moving", "frozen"])
 def test_an_outgoing_shard_is_copied_but_may_be_outdated(is_frozen: bool, tmp_path: Path) -> None:
     old, new = tmp_path / "old", tmp_path / "new"
@@ -399,6 +408,7 @@ def test_an_outgoing_shard_is_copied_but_may_be_outdated(is_frozen: bool, tmp_pa
     assert rows_of(new) == expected
 
 
+@pytest.mark.long
 def test_a_logged_range_check_is_replayed_unless_a_version_in_its_range_is_unknown(
     tmp_path: Path,
 ) -> None:

@@ -17,9 +17,8 @@ from shardkv.common.routing import SlotRouting
 from shardkv.rescue.report import Reason
 from shardkv.rescue.run import rescue
 from tests.support.rescues import crash_image, flip_bit, flush, lost_in, rows_in, rows_of
-from tests.support.seeds import some
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 SHARDS = 2
 
@@ -241,7 +240,7 @@ def test_a_misfit_is_listed_if_the_feature_level_is_lost(tmp_path: Path) -> None
     assert lost_in(tmp_path / "new")["user/put0"] is Reason.UNDECIDED_WRITE
 
 
-@pytest.mark.parametrize("seed", some(range(40), 2))
+@pytest.mark.parametrize("seed", range(40))
 def test_the_report_covers_random_damage(seed: int, indexed: Indexed, tmp_path: Path) -> None:
     old, rng = shutil.copytree(indexed.path, tmp_path / "old"), Random(seed)
     table = max((old / "data").glob("*.ldb"), key=lambda file: file.stat().st_size)

@@ -14,10 +14,8 @@ from shardkv.rescue.run import rescue
 from tests.support.one_of_everything import assert_is_copy, filled
 from tests.support.rescues import crash_image, flush
 
-pytestmark = pytest.mark.slow
 
-
-@pytest.mark.smoke("log")
+@pytest.mark.long_except("log")
 @pytest.mark.parametrize("source", ["log", "tables"])
 def test_a_rescued_store_behaves_like_the_original(source: str, tmp_path: Path) -> None:
     old, new = tmp_path / "old", tmp_path / "new"
@@ -53,6 +51,7 @@ def leave_damaged_users(store: Path) -> None:
     (store / access_file.FILE).write_bytes(b"damaged")
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("leave", "named"), [(leave_a_hinted_write, "hinted writes"), (leave_damaged_users, "users")]
 )

@@ -27,8 +27,6 @@ from shardkv.settings.table import TABLE, NodeConfig
 from tests.support.certs import Authority
 from tests.support.ports import free_base_port
 
-pytestmark = pytest.mark.slow
-
 PORT: Final = free_base_port(2)
 COMMANDS: Final = (*(name for name in SERVER_COMMANDS if name != "redis"), "demo")
 SOURCES: Final = ("flag", "environment", "--config", "SHARDKV_CONFIG")
@@ -186,7 +184,7 @@ def not_applicable(command: str, source: str) -> set[str]:
     return {"node"}  # The name belongs to the directory, or to the required `--node-id`.
 
 
-@pytest.mark.smoke("server-environment", "up-flag")
+@pytest.mark.long_except("up-flag", "server-environment")
 @pytest.mark.parametrize("source", SOURCES)
 @pytest.mark.parametrize("command", COMMANDS)
 def test_each_setting_takes_effect_or_is_refused(

@@ -43,7 +43,7 @@ def test_the_error_gives_the_right_spelling_but_not_the_value(wrong, right):
     assert "hunter2" not in str(caught.value)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_every_variable_is_refused_with_a_letter_missing_or_doubled():
     for name in VARIABLES:
         for at in range(len("SHARDKV_"), len(name)):
@@ -64,7 +64,6 @@ def test_the_variables_of_a_docker_link_are_accepted():
     assert load("SHARDKV_NAME", *(f"SHARDKV_ENV_{name}" for name in VARIABLES)).warnings == ()
 
 
-@pytest.mark.slow
 def test_every_variable_that_the_project_mentions_is_accepted():
     patterns = ("shardkv/**/*.py", "docs/*.md", "deploy/**/*", "compose.yaml")
     files = [file for pattern in patterns for file in ROOT.glob(pattern) if file.is_file()]

@@ -23,8 +23,6 @@ def from_every_source(tmp_path: Path, key: str, text: str) -> set[object]:
     return {getattr(settings.config, key) for settings in loaded}
 
 
-@pytest.mark.smoke("http_get_writes")
-@pytest.mark.slow
 @pytest.mark.parametrize("key", BOOLEANS)
 def test_booleans(tmp_path: Path, key: str) -> None:
     for text in ("True", "TRUE", "yes", "On", "1", "true\r"):

@@ -38,7 +38,7 @@ def stored(directory: Path, name: str, content: str | bytes) -> Path:
     return path
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_inline_pem_text_is_equivalent_to_files(good: TlsFiles) -> None:
     """CI systems store secrets as text: `SHARDKV_TLS_KEY="$(cat n1.key)"`."""
     given = TlsFiles(*(text(source) for source in good))

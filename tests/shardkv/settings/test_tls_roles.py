@@ -17,7 +17,7 @@ from shardkv.settings.tls_roles import Roles
 from tests.support.certs import Authority, install
 from tests.support.wire import CLUSTER, LOOPBACK, SOON, echo, run
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 ROLES = {
     "node": Roles(server=True, client=True, hosts=("n1",)),

@@ -264,7 +264,7 @@ def test_rows_with_an_empty_key_can_be_skipped() -> None:
     assert read("key,value\na,1\n,2\n,3", skip_empty_keys=True) == [(b"a", b"1", None)]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_duplicates_are_found_without_holding_the_keys_in_memory() -> None:
     file = io.BytesIO(b"".join(b"%01000d,v\n" % (number % 4000) for number in range(5000)))
     tracemalloc.start()
@@ -324,7 +324,7 @@ def test_json_values_keep_their_spelling() -> None:
     assert [*pairs(text).values()] == values
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("kind", TABLES)
 def test_readers_do_not_hold_the_file_in_memory(kind: str, monkeypatch) -> None:
     # The search for an export's header reads one line, up to this limit.
@@ -351,7 +351,7 @@ ROWS = st.lists(
 )
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @settings(max_examples=200, deadline=None, derandomize=True)
 @given(ROWS)
 @example([(b"key", b"value", None), (b" ", b"", None), (b"\xfb", b"'=1", None)])
@@ -360,14 +360,14 @@ def test_export_then_import_is_exact(rows: Rows) -> None:
         assert read(written(kind, rows)) == rows
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @settings(deadline=None, derandomize=True)
 @given(st.lists(st.tuples(TEXT.filter(bool), TEXT, st.none()), max_size=4, unique_by=KEY))
 def test_a_json_object_restores_text_exactly(rows: Rows) -> None:
     assert read(written("json", rows), format="json") == rows
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @settings(max_examples=300, deadline=None, derandomize=True)
 @given(ROWS)
 @example([(b"=1", b"a;=1", None), (b" +1", b"a\n@b", None), (b"\xfb", b'a\t"-1', None)])
@@ -379,7 +379,7 @@ def test_no_cell_is_a_formula_whichever_separator_a_spreadsheet_expects(rows: Ro
             assert all(re.fullmatch(r"[-+][0-9.eE+-]+(,[^(|!]*)?", cell) for cell in signed)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_largest_values_are_restored() -> None:
     rows: Rows = [(byte * KEY_BYTES_MAX, byte * VALUE_BYTES_MAX, None) for byte in (b"\0", b'"')]
 

@@ -108,7 +108,6 @@ def node(tmp_path):
     return tmp_path / "n1"
 
 
-@pytest.mark.slow
 def test_opening_a_directory_upgrades_its_log(node):
     async def main():
         disk = LevelDB.open(node / "log", LOG_OPTIONS, trust_log=True)
@@ -128,7 +127,6 @@ def test_opening_a_directory_upgrades_its_log(node):
     asyncio.run(main())
 
 
-@pytest.mark.slow
 def test_splits_are_sought_again_only_after_another_program_has_opened_the_data(node, monkeypatch):
     searches = []
     monkeypatch.setattr(splits, "find_splits", lambda version: searches.append(version) or set())

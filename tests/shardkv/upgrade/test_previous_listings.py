@@ -11,8 +11,6 @@ from tests.support.limited_users import key_in, with_users
 from tests.support.users import READER
 from tests.support.weaker_reads import run_scenario
 
-pytestmark = pytest.mark.slow
-
 
 def request_of(method, gid, prefix, shard=0):
     if method == "list.compact":
@@ -47,6 +45,7 @@ def test_each_method_is_validated_and_authorized_by_its_prefix():
     with_users(scenario)
 
 
+@pytest.mark.long
 def test_a_translated_listing_follows_moving_shards():
     async def scenario(world):
         keys = sorted(b"k%04d" % number for number in range(5000))

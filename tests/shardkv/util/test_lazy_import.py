@@ -22,7 +22,6 @@ def output_of(program: str, *arguments: str) -> str:
     return done.stdout
 
 
-@pytest.mark.slow
 def test_importing_the_package_loads_no_client() -> None:
     modules = set(output_of("import shardkv, sys; print(*sys.modules)").split())
 
@@ -37,7 +36,6 @@ def test_importing_the_package_loads_no_client() -> None:
     assert not modules & {"asyncio", "msgpack", "logging", "pathlib", "re", "typing"}
 
 
-@pytest.mark.slow
 def test_the_list_of_commands_loads_no_client() -> None:
     program = "import sys; from shardkv.cli.main import run; run(['--help']); print(*sys.modules)"
 
@@ -61,7 +59,7 @@ def test_type_checkers_see_the_objects_that_programs_get() -> None:
     assert static == {name: getattr(shardkv, name) for name in static}
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_submodules_are_attributes_after_a_bare_import() -> None:
     program = """
 import pickle, shardkv
@@ -79,7 +77,7 @@ def test_an_unknown_name_is_an_attribute_error(name: str) -> None:
         shardkv.__getattr__(name)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_threads_may_load_different_names_at_once() -> None:
     program = """
 import sys, threading, shardkv
@@ -121,7 +119,7 @@ print(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
 """
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("imported_first", "pause_at"),
     [("logging", "/loop_thread.py"), ("shardkv", "/loop_thread.py"), ("shardkv", "/sync.py")],
@@ -133,7 +131,7 @@ def test_a_child_can_use_a_name_that_another_thread_was_loading_at_the_fork(
     assert output_of(FORK_DURING_IMPORT, imported_first, pause_at) == "0\n"
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("freezes", [False, True])
 def test_imported_objects_skip_the_young_generations_unless_some_are_frozen(freezes: bool) -> None:
     program = f"""

@@ -26,7 +26,6 @@ def open_writer(kind, path):
     return file.write, file.discard
 
 
-@pytest.mark.patches
 @pytest.mark.parametrize("kind", ["backup", "export", "history", "replacement"])
 def test_large_output_is_synced_while_it_grows(tmp_path, monkeypatch, kind):
     sizes = []

@@ -17,6 +17,8 @@ import shardkv
 from tests.support.app_examples import failing_seeds
 from tests.support.web_examples import booking_service, reservation
 
+pytestmark = pytest.mark.long
+
 CUSTOMERS = [UUID(int=number) for number in range(2)]
 PRICE = Decimal("0.10")
 
@@ -155,14 +157,12 @@ CHECKS = {
 NEW, OLD = booking_service(), booking_service(release=1)
 
 
-@pytest.mark.slow
 @pytest.mark.shardkv_sim(seeds=2)
 @pytest.mark.parametrize("name", CHECKS)
 def test_the_service_keeps_its_invariants_under_faults(shardkv_sim, name):
     CHECKS[name](shardkv_sim, NEW, OLD)
 
 
-@pytest.mark.release
 @pytest.mark.parametrize(
     "name",
     [
@@ -206,7 +206,6 @@ MISTAKES = {
 }
 
 
-@pytest.mark.release
 @pytest.mark.parametrize("symptom", MISTAKES)
 def test_the_checks_find_a_mistake_in_the_service(symptom, monkeypatch):
     monkeypatch.setenv("SHARDKV_ENDPOINTS", "production.invalid:7400")

@@ -8,7 +8,7 @@ from simulator.applications.patches import patched
 from simulator.applications.simulation import Simulation
 from tests.support.stdlib_programs import PROGRAMS
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 
 @pytest.mark.parametrize("place", ["test function", "process"])

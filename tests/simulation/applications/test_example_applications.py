@@ -13,7 +13,7 @@ import shardkv
 from tests.support.processes import ROOT
 
 TRANSIENT = (shardkv.Unavailable, shardkv.OutcomeUnknown)
-pytestmark = [pytest.mark.release, pytest.mark.shardkv_sim(seeds=40)]
+pytestmark = [pytest.mark.long, pytest.mark.shardkv_sim(seeds=40)]
 
 
 def load(name):
@@ -28,7 +28,6 @@ rate_limiter, django_cache, flask_sessions = map(
 )
 
 
-@pytest.mark.gate
 def test_the_rate_limiter_never_exceeds_its_limit(shardkv_sim):
     allowed = Counter()
 

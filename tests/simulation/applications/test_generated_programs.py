@@ -12,7 +12,8 @@ import shardkv
 from shardkv import Add, Put
 from simulator.applications.patches import patched
 from simulator.applications.simulation import Simulation
-from tests.support.seeds import some
+
+pytestmark = pytest.mark.long
 
 CALLS = [
     "kv.put(key, value) > 0",
@@ -100,8 +101,7 @@ def program(seed, kv, *errors):
     return results
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", some(range(12), quick=3))
+@pytest.mark.parametrize("seed", range(12))
 def test_without_faults_a_program_gets_the_results_of_a_real_store(seed):
     with shardkv.open(":memory:") as kv:
         expected = program(seed, kv)
@@ -114,8 +114,7 @@ def test_without_faults_a_program_gets_the_results_of_a_real_store(seed):
     assert results == [expected]
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", some(range(12), quick=3))
+@pytest.mark.parametrize("seed", range(12))
 def test_under_faults_a_run_repeats_and_its_trace_is_readable(seed):
     """Only the client's own errors occur, and the trace names only public methods."""
     sim = Simulation(cluster=seed % 4 == 3)

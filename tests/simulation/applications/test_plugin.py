@@ -51,7 +51,7 @@ def reports(output):
     return [re.sub(rf"(?m)^E {{{one.index('S') - 1}}}", "", one) for one in found]
 
 
-@pytest.mark.release
+@pytest.mark.long
 def test_the_page_finds_five_bugs_and_another_process_replays_them(tmp_path):
     output = run_pytest(tmp_path, "-n", "2", text=source(fixed=False), PYTHONHASHSEED="1")
 
@@ -65,7 +65,7 @@ def test_the_page_finds_five_bugs_and_another_process_replays_them(tmp_path):
         assert reports(run_pytest(tmp_path, *replay, PYTHONHASHSEED="2")) == [report]
 
 
-@pytest.mark.release
+@pytest.mark.long
 @pytest.mark.parametrize("cluster", [False, True])
 @pytest.mark.parametrize("name", page_tests(fixed=False))
 def test_each_bug_is_found_and_its_fix_passes(name, cluster):
@@ -79,8 +79,7 @@ def test_each_bug_is_found_and_its_fix_passes(name, cluster):
     )
 
 
-@pytest.mark.release
-@pytest.mark.gate
+@pytest.mark.long
 def test_the_readme_example_fails_as_it_says(tmp_path):
     blocks = re.findall(r"(?s)```python\n(.*?)```", (ROOT / "README.md").read_text())
     [example] = [block for block in blocks if "shardkv_sim" in block]
@@ -90,7 +89,7 @@ def test_the_readme_example_fails_as_it_says(tmp_path):
     assert "replies are lost" in report
 
 
-@pytest.mark.release
+@pytest.mark.long
 def test_options_parameters_and_other_fixtures(tmp_path):
     text = """
 import logging, pytest
@@ -145,7 +144,7 @@ async def test_async(shardkv_sim):
     assert "1 failed, 4 passed, 1 skipped in" in run_pytest(tmp_path, "-x")
 
 
-@pytest.mark.release
+@pytest.mark.long
 def test_debuggers_stop_in_the_applications_frames(tmp_path):
     text = """
 import simulator.applications.watchdog
@@ -171,7 +170,7 @@ def test_breakpoint(shardkv_sim):
     assert "1 passed" in run_pytest(tmp_path, "-k", "break", "--shardkv-seed", "1", stdin=stay)
 
 
-@pytest.mark.release
+@pytest.mark.long
 def test_ctrl_c_and_a_timeout_end_the_search(tmp_path):
     text = """
 import functools, os, signal, pytest
@@ -202,7 +201,7 @@ def test_never_reached():
     assert not reports(output)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_store_opened_on_import_and_freezegun_are_rejected(tmp_path):
     text = """
 import freezegun, pytest, shardkv
@@ -231,7 +230,7 @@ def test_nothing_was_written():
     assert "2 failed, 1 passed" in output
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_test_without_faults_says_so(tmp_path):
     text = """
 import contextlib, time, pytest, shardkv
@@ -261,7 +260,7 @@ def test_with_faults(shardkv_sim, request):
     assert named == ["test_no_process", "test_wrong_client"]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_collection_needs_no_cluster_unless_a_module_probes_for_one(tmp_path):
     address = f"127.0.0.1:{free_port()}"
     (tmp_path / "conftest.py").write_text(f"""
@@ -352,7 +351,7 @@ class TestFixtureOrder:
     def is_function_guarded(self):
         return simulation_hooks.simulator is not None
 
-    @pytest.mark.slow
+    @pytest.mark.long
     @pytest.mark.shardkv_sim(seeds=1)
     def test_only_wider_scopes_come_first(
         self, is_function_guarded, shardkv_sim, is_module_guarded
@@ -365,7 +364,7 @@ def is_module_guarded():
     return simulation_hooks.simulator is not None
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_an_unrelated_project_needs_neither_posix_nor_shardkv(tmp_path):
     (tmp_path / "no_posix.py").write_text("""
 import os, signal, sys
@@ -383,7 +382,7 @@ del signal.SIGALRM, signal.SIGKILL, signal.SIGVTALRM, signal.pthread_kill, signa
     assert "1 passed" in output
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_projects_own_simulator_module_is_named(tmp_path):
     (tmp_path / "simulator.py").touch()
 
@@ -392,7 +391,7 @@ def test_a_projects_own_simulator_module_is_named(tmp_path):
     assert "simulator.py hides shardkv's `simulator` package" in output
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_everything_that_is_patched_is_restored():
     def state():
         owners = [time, os, random, socket, threading, asyncio, asyncio.events, aio, sync, datetime]

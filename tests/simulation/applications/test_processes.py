@@ -36,6 +36,8 @@ from simulator.applications.processes import NotSimulated
 from simulator.applications.simulation import Simulation
 from tests.support.app_examples import failing_seeds, first_failure
 
+pytestmark = pytest.mark.long
+
 TRANSIENT = (shardkv.Unavailable, shardkv.OutcomeUnknown)
 few_seeds = pytest.mark.shardkv_sim(seeds=3)
 
@@ -43,7 +45,6 @@ few_seeds = pytest.mark.shardkv_sim(seeds=3)
 # Time and randomness
 
 
-@pytest.mark.slow
 @few_seeds
 def test_every_clock_follows_a_sleep(shardkv_sim):
     def clocks(default=time.time, *, keyword=time.monotonic):
@@ -71,7 +72,6 @@ CLOCKS = [
 ]
 
 
-@pytest.mark.slow
 def test_every_function_that_reads_a_clock_is_simulated():
     clocks = [name for name in CLOCKS if name.partition(".")[2] not in NOT_CLOCKS]
     arguments = {"strftime": "'%c'", "gettime": "time.CLOCK_MONOTONIC"}
@@ -101,7 +101,6 @@ async def without_servers(self, loop, plan, bootstrap=Simulation._bootstrap):
     return world
 
 
-@pytest.mark.slow
 @few_seeds
 def test_time_passes_between_two_readings_and_a_sleep_is_never_short(shardkv_sim):
     def measure(kv):
@@ -119,7 +118,6 @@ def test_time_passes_between_two_readings_and_a_sleep_is_never_short(shardkv_sim
 TENANT = ContextVar("tenant")
 
 
-@pytest.mark.slow
 @few_seeds
 def test_a_process_has_the_tests_context_and_sqlite_connection(shardkv_sim):
     def blocking(kv):
@@ -136,7 +134,6 @@ def test_a_process_has_the_tests_context_and_sqlite_connection(shardkv_sim):
     assert TENANT.get() == "ada"
 
 
-@pytest.mark.slow
 @few_seeds
 def test_each_process_has_its_own_copy_of_flasks_g(shardkv_sim):
     def request(name, kv):
@@ -151,7 +148,6 @@ def test_each_process_has_its_own_copy_of_flasks_g(shardkv_sim):
     assert users == [("shop", "ada"), ("shop", "bob")]
 
 
-@pytest.mark.slow
 def test_a_wait_for_an_sqlite_transaction_gets_advice(tmp_path):
     def work(kv):
         with closing(sqlite3.connect(tmp_path / "database", timeout=0)) as database:
@@ -164,7 +160,6 @@ def test_a_wait_for_an_sqlite_transaction_gets_advice(tmp_path):
     assert "inside an SQLite transaction" in str(failure)
 
 
-@pytest.mark.slow
 def test_an_earlier_sqlite_connection_gets_advice():
     with closing(sqlite3.connect(":memory:")) as database:
         outcome = first_failure(lambda sim: sim.run(lambda kv: database.execute("select 1")))
@@ -173,7 +168,6 @@ def test_an_earlier_sqlite_connection_gets_advice():
     assert "check_same_thread=False" in str(outcome.failure)
 
 
-@pytest.mark.slow
 @pytest.mark.shardkv_sim(seeds=1)
 def test_a_child_process_runs_in_real_time(shardkv_sim):
     def work(kv):
@@ -184,7 +178,6 @@ def test_a_child_process_runs_in_real_time(shardkv_sim):
     assert shardkv_sim.run(work)[0] < 0.001
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("frozen", [freezegun.freeze_time, time_machine.travel])
 def test_other_fake_clocks_are_rejected(frozen):
     failure = first_failure(frozen("2020-01-01")(lambda sim: sim.run(len))).failure
@@ -202,14 +195,12 @@ class Job:
     created: float = field(default_factory=time.time)
 
 
-@pytest.mark.slow
 @few_seeds
 def test_a_clock_that_is_a_default_is_simulated(shardkv_sim):
     assert read_default_clock() == pytest.approx((time.time(), time.monotonic()), abs=1e-3)
     assert Job().created == pytest.approx(time.time(), abs=1e-3)
 
 
-@pytest.mark.slow
 @few_seeds
 def test_a_worker_can_handle_signals_and_cancel_its_tasks(shardkv_sim):
     async def work(kv):
@@ -231,7 +222,6 @@ def test_a_worker_can_handle_signals_and_cancel_its_tasks(shardkv_sim):
     assert shardkv_sim.kv.put("the server", "still runs")
 
 
-@pytest.mark.slow
 @few_seeds
 def test_a_key_expires_while_the_test_sleeps(shardkv_sim):
     assert shardkv_sim.kv.count() == 0
@@ -242,7 +232,6 @@ def test_a_key_expires_while_the_test_sleeps(shardkv_sim):
     assert "key" not in shardkv_sim.kv
 
 
-@pytest.mark.slow
 def test_random_values_depend_only_on_the_seed():
     drawn = []
 
@@ -254,7 +243,6 @@ def test_random_values_depend_only_on_the_seed():
     assert not set(drawn[0]) & set(drawn[1])
 
 
-@pytest.mark.slow
 @few_seeds
 def test_processes_wait_for_events_and_queues_in_simulated_time(shardkv_sim):
     jobs, stop = queue.Queue(), threading.Event()
@@ -285,7 +273,6 @@ def users(shardkv_sim):
     return shardkv.connect().view("user/")
 
 
-@pytest.mark.slow
 @few_seeds
 def test_clients_in_globals_and_fixtures_work_in_every_seed(shardkv_sim, users):
     def register(name, kv):
@@ -303,7 +290,6 @@ def test_clients_in_globals_and_fixtures_work_in_every_seed(shardkv_sim, users):
     assert shardkv_sim.kv.get("b") == b"registered"
 
 
-@pytest.mark.slow
 @few_seeds
 def test_a_closed_client_rejects_calls(shardkv_sim):
     with shardkv.connect(timeout=3) as kv:
@@ -314,7 +300,6 @@ def test_a_closed_client_rejects_calls(shardkv_sim):
     assert shardkv_sim.kv.get("key") == b"value"
 
 
-@pytest.mark.slow
 @pytest.mark.shardkv_sim(seeds=15)
 def test_no_fault_reaches_the_tests_client_even_inside_a_process(shardkv_sim):
     def count(kv):
@@ -333,7 +318,6 @@ def error_in_fixture(users):
     return str(caught.value)
 
 
-@pytest.mark.slow
 @few_seeds
 def test_a_call_from_a_fixture_is_rejected(error_in_fixture):
     assert "every seed starts with an empty store" in error_in_fixture
@@ -342,7 +326,6 @@ def test_a_call_from_a_fixture_is_rejected(error_in_fixture):
 # Faults
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_applied", [True, False])
 def test_the_only_write_of_a_process_can_have_either_unknown_outcome(is_applied):
     def write(kv):
@@ -358,7 +341,6 @@ def test_the_only_write_of_a_process_can_have_either_unknown_outcome(is_applied)
     assert first_failure(test).faults
 
 
-@pytest.mark.slow
 def test_a_holder_sees_that_its_lock_is_lost():
     def hold(kv):
         with suppress(shardkv.LockLost, *TRANSIENT), kv.lock("lock", ttl=5) as held:
@@ -367,7 +349,6 @@ def test_a_holder_sees_that_its_lock_is_lost():
     assert "lost" in str(first_failure(lambda sim: sim.run(hold)).failure)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_async", [False, True])
 def test_a_crash_skips_cleanup_and_restarts_the_function(is_async):
     def test(sim):
@@ -400,7 +381,6 @@ def test_a_crash_skips_cleanup_and_restarts_the_function(is_async):
             thread.join()  # The end of the run has unwound the crashed process.
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("fixed", [False, True])
 def test_an_async_retry_needs_an_idempotency_key(fixed):
     async def charge(order):
@@ -429,7 +409,6 @@ def test_an_async_retry_needs_an_idempotency_key(fixed):
         )
 
 
-@pytest.mark.release
 def test_cluster_mode_injects_every_cluster_fault():
     def count(kv):
         for number in range(10):
@@ -454,7 +433,6 @@ def test_cluster_mode_injects_every_cluster_fault():
 # Failures
 
 
-@pytest.mark.slow
 def test_an_error_in_a_background_process_is_not_retried_by_eventually():
     def fail(kv):
         raise AssertionError("in the background")
@@ -466,7 +444,6 @@ def test_an_error_in_a_background_process_is_not_retried_by_eventually():
     assert str(first_failure(test).failure) == "in the background"
 
 
-@pytest.mark.slow
 def test_eventually_reports_only_its_last_attempt():
     outcome = first_failure(lambda sim: sim.eventually(lambda: sim.kv.get("done"), timeout=20))
 
@@ -476,14 +453,12 @@ def test_eventually_reports_only_its_last_attempt():
     assert line.endswith("kv.get('done') -> None")
 
 
-@pytest.mark.slow
 @few_seeds
 def test_run_raises_the_error_of_a_process(shardkv_sim):
     with pytest.raises(ZeroDivisionError):
         shardkv_sim.run(lambda kv: 1 / 0)
 
 
-@pytest.mark.slow
 def test_a_forgotten_task_that_fails_fails_the_test():
     async def fail():
         raise KeyError("forgotten")
@@ -495,7 +470,6 @@ def test_a_forgotten_task_that_fails_fails_the_test():
     assert repr(first_failure(lambda sim: sim.run(work)).failure) == "KeyError('forgotten')"
 
 
-@pytest.mark.slow
 def test_a_process_that_never_returns_is_named_and_stopped():
     def stubborn(kv):
         while True:
@@ -529,7 +503,6 @@ def block_in_callback(kv):
         kv.delete_prefix("k", progress=lambda _: time.sleep(1))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("function", "message"),
     [
@@ -548,7 +521,6 @@ def test_an_escape_is_a_clear_error(function, message):
     assert message in str(failure)
 
 
-@pytest.mark.slow
 def test_a_store_that_a_process_left_open_does_not_affect_later_stores(tmp_path):
     """The end of the simulation stops that store's thread."""
     stores = []
@@ -570,7 +542,6 @@ def test_a_store_that_a_process_left_open_does_not_affect_later_stores(tmp_path)
     assert loop() is None
 
 
-@pytest.mark.slow
 def test_a_real_store_is_rejected(shardkv_store):
     failure = first_failure(lambda sim: sim.run(lambda kv: shardkv_store.put("a", "b"))).failure
 
@@ -578,7 +549,6 @@ def test_a_real_store_is_rejected(shardkv_store):
     assert shardkv_store.get("a") is None
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["lock", "spin", "lock in the test"])
 def test_a_stuck_process_is_reported_with_its_line(kind, monkeypatch):
     monkeypatch.setattr(watchdog, "STUCK_SECONDS", 1)

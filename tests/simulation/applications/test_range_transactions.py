@@ -7,10 +7,11 @@ import pytest
 
 import shardkv
 
+pytestmark = pytest.mark.long
+
 TRANSIENT = (shardkv.Unavailable, shardkv.OutcomeUnknown)
 
 
-@pytest.mark.slow
 @pytest.mark.shardkv_sim(seeds=8, cluster=True)
 def test_checked_listings_never_overbook(shardkv_sim):
     def blocking(kv):

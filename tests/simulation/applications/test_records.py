@@ -10,6 +10,8 @@ import pytest
 import shardkv
 from tests.support.processes import environment
 
+pytestmark = pytest.mark.long
+
 TRANSIENT = (shardkv.Unavailable, shardkv.OutcomeUnknown)
 RACY = """\
 import shardkv
@@ -49,7 +51,6 @@ class User:
     team: str
 
 
-@pytest.mark.slow
 @pytest.mark.shardkv_sim(seeds=4, cluster=True)
 def test_both_clients_keep_unique_values_and_checked_queries(shardkv_sim):
     def blocking(kv):
@@ -88,7 +89,6 @@ def test_both_clients_keep_unique_values_and_checked_queries(shardkv_sim):
     assert [*users.where(team="web").values()] == [User("same@x", "web")]
 
 
-@pytest.mark.slow
 def test_a_failure_shows_queries_and_their_records_but_no_rows_of_indexes(tmp_path):
     (tmp_path / "test_teams.py").write_text(RACY)
     command = [sys.executable, "-m", "pytest", "-q", "-W", "error", "-p", "no:schemathesis"]

@@ -9,7 +9,7 @@ import pytest
 
 import shardkv
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 TRANSIENT = (shardkv.Unavailable, shardkv.OutcomeUnknown)
 KEYS = [f"{number:02}" for number in range(12)]
 

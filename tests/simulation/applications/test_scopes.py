@@ -54,13 +54,13 @@ def test_calls_through_the_store_join_a_simulated_transaction(shardkv_sim):
     check_shop(shardkv_sim)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.shardkv_sim(seeds=8, cluster=True)
 def test_an_order_takes_all_of_its_items_or_none(shardkv_sim):
     check_shop(shardkv_sim)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.shardkv_sim(seeds=8, cluster=True)
 def test_no_ticket_is_issued_twice_when_locks_are_broken(shardkv_sim):
     def clerk(kv):

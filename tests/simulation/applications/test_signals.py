@@ -11,6 +11,8 @@ from simulator.applications.processes import NotSimulated
 from tests.support.app_examples import first_failure
 from tests.support.stdlib_programs import handling, time_out
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture
 def real_handler():
@@ -19,7 +21,6 @@ def real_handler():
         assert signal.getsignal(signal.SIGTERM) is time_out
 
 
-@pytest.mark.slow
 @pytest.mark.shardkv_sim(seeds=3)
 def test_each_process_inherits_the_real_handler_and_may_replace_it(shardkv_sim, real_handler):
     def work(kv):
@@ -34,7 +35,6 @@ def test_each_process_inherits_the_real_handler_and_may_replace_it(shardkv_sim, 
     assert shardkv_sim.run(work, work) == [[signal.SIGTERM]] * 2
 
 
-@pytest.mark.slow
 def test_a_fatal_signal_fails_the_test_instead_of_killing_pytest():
     outcome = first_failure(lambda sim: sim.run(lambda _: signal.raise_signal(signal.SIGKILL)))
 
@@ -42,7 +42,6 @@ def test_a_fatal_signal_fails_the_test_instead_of_killing_pytest():
     assert "the default action of signal 9" in str(outcome.failure)
 
 
-@pytest.mark.slow
 @pytest.mark.shardkv_sim(seeds=10)
 def test_a_client_works_after_an_alarm_has_interrupted_its_call(shardkv_sim):
     def work(kv):

@@ -117,7 +117,7 @@ def read_and_write():
     KV.put("count", str(int(KV.get("count") or 0) + 1))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("way", WAYS)
 def test_correct_threads_pass_and_a_seed_repeats(way, global_pool):
     sim, threads = Simulation(), set(threading.enumerate())
@@ -133,7 +133,7 @@ def test_correct_threads_pass_and_a_seed_repeats(way, global_pool):
     assert set(threading.enumerate()) <= threads
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("way", WAYS)
 def test_a_lost_update_between_threads_is_found(way, global_pool):
     outcome = first_failure(counting(way, global_pool, read_and_write))
@@ -142,7 +142,7 @@ def test_a_lost_update_between_threads_is_found(way, global_pool):
     assert "kv.put('count', " in "".join(outcome.trace.lines(1000))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("lock", [threading.Lock(), threading.RLock(), threading.Condition()])
 def test_a_lock_may_be_held_across_calls(lock):
     def increment():
@@ -157,7 +157,7 @@ def test_a_lock_may_be_held_across_calls(lock):
     assert not list(failing_seeds(lambda s: s.run(lambda _: in_threads([job] * 3, 0)), range(10)))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @few_seeds
 def test_waits_time_out_in_simulated_time(shardkv_sim):
     lock, items, sleeper = threading.Lock(), queue.SimpleQueue(), threading.Timer(90, print)
@@ -176,7 +176,7 @@ def test_waits_time_out_in_simulated_time(shardkv_sim):
     assert time.monotonic() - began == pytest.approx(40, abs=0.6)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_global_lock_of_a_crashed_process_gets_advice():
     lock = threading.Lock()
 
@@ -191,7 +191,7 @@ def test_a_global_lock_of_a_crashed_process_gets_advice():
     assert not lock.locked()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_processes_that_share_a_distributed_lock_object_exclude_each_other():
     lock = KV.lock("lock")
 
@@ -219,14 +219,14 @@ def test_closing_a_client_in_the_test_ends_the_watch_of_its_thread(shardkv_sim):
     assert not watcher.is_alive()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_an_exception_in_a_thread_fails_the_test():
     failure = first_failure(lambda sim: sim.run(lambda _: in_threads([lambda: 1 / 0], 0))).failure
 
     assert isinstance(failure, ZeroDivisionError)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @few_seeds
 def test_a_daemon_thread_ends_with_its_process(shardkv_sim):
     ticks = []
@@ -245,7 +245,7 @@ def test_a_daemon_thread_ends_with_its_process(shardkv_sim):
     assert 0 < count == len(ticks)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_threads_of_the_test_function_get_faults():
     def test(sim):
         requests, responses = queue.Queue(), queue.Queue()
@@ -277,7 +277,7 @@ def test_async_processes_share_clients_and_queues_and_may_block(shardkv_sim):
     assert shardkv_sim.run(produce, consume) == [None, 3]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @few_seeds
 def test_a_loop_that_never_waits_lets_time_pass(shardkv_sim):
     async def spin(kv):
@@ -288,7 +288,7 @@ def test_a_loop_that_never_waits_lets_time_pass(shardkv_sim):
     shardkv_sim.run(spin)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_abandoned_tasks_are_unwound_before_the_test_ends():
     cleaned = []
 
@@ -310,7 +310,7 @@ def test_abandoned_tasks_are_unwound_before_the_test_ends():
     assert cleaned
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @few_seeds
 def test_an_exit_waits_for_the_threads_of_the_process(shardkv_sim):
     done = []
@@ -326,8 +326,7 @@ def test_an_exit_waits_for_the_threads_of_the_process(shardkv_sim):
 # Pools and workers that processes share
 
 
-@pytest.mark.slow
-@pytest.mark.smoke("False")
+@pytest.mark.long_except("False")
 @few_seeds
 @pytest.mark.parametrize("is_global", [False, True])
 def test_the_test_shuts_a_pool_down_for_all_processes(shardkv_sim, global_pool, is_global):
@@ -343,7 +342,7 @@ def test_the_test_shuts_a_pool_down_for_all_processes(shardkv_sim, global_pool, 
         shardkv_sim.run(lambda _: pool.submit(int))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_library_that_a_process_imports_has_a_working_pool_afterward():
     library = {"__name__": "library"}
 
@@ -357,7 +356,7 @@ def test_a_library_that_a_process_imports_has_a_working_pool_afterward():
     library["pool"].stop()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("imports", "statement", "is_called"),
     [
@@ -378,7 +377,7 @@ def test_a_fork_hook_is_used_only_if_it_may_replace_a_pool(imports, statement, i
     assert library["state"] == ["original"]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_timeout_names_a_worker_that_ended_with_its_process():
     def test(sim):
         pool = global_pool_library.Pool()
@@ -399,13 +398,13 @@ def real_worker():
     pool.stop()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @few_seeds
 def test_the_job_of_an_older_worker_takes_no_simulated_time(shardkv_sim, real_worker):
     assert shardkv_sim.run(lambda _: real_worker.submit(partial(time.sleep, 0.01)).done()) == [True]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_call_of_an_older_worker_is_refused_before_the_test_ends(real_worker):
     kv = shardkv.connect(f"127.0.0.1:{free_port()}", lazy=True)
 

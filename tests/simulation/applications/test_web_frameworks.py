@@ -9,7 +9,7 @@ from simulator.applications.simulation import Simulation
 from tests.support.app_examples import first_failure
 from tests.support.web_services import SERVICES, check_service
 
-pytestmark = [pytest.mark.slow, pytest.mark.parametrize("name", SERVICES)]
+pytestmark = [pytest.mark.long, pytest.mark.parametrize("name", SERVICES)]
 
 
 def test_a_correct_service_passes_and_a_seed_repeats(name):

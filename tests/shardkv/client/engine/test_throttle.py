@@ -66,7 +66,7 @@ class SlowStore(FakeStore):
         return encode_reply(reply._replace(delay_ms=int(1000 * delay)))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("cancels", [False, True], ids=["timeout argument", "asyncio.timeout"])
 def test_the_capacity_goes_to_callers_that_are_still_waiting(cancels):
     async def scenario(store, clerk):
@@ -84,7 +84,6 @@ def test_the_capacity_goes_to_callers_that_are_still_waiting(cancels):
     assert with_clerk(scenario, SlowStore()) >= 0.8 * 2 * RATE
 
 
-@pytest.mark.slow
 def test_a_burst_that_barely_fits_in_its_timeout_succeeds():
     async def scenario(store, clerk):
         await asyncio.gather(*[clerk.append("hot", "x", timeout=5.3) for _ in range(5 * RATE)])

@@ -215,13 +215,11 @@ def survey(request, survey_of):
     return survey_of(*request.param)
 
 
-def each_subject(quick=(), gate=()):
-    """Run a test on every subject of both clients. Most cases are left to the release check."""
+def each_subject(ordinary=()):
+    """Run a test on every subject of both clients. Only the named subjects are not `long`."""
 
     def case(kind, subject):
-        marks = [] if subject in quick else [pytest.mark.release]
-        if subject in gate and subject not in quick:
-            marks.append(pytest.mark.gate)
+        marks = [] if subject in ordinary else [pytest.mark.long]
         return pytest.param((kind, subject), id=f"{kind}-{subject}", marks=marks)
 
     cases = [case(kind, subject) for kind in EMBEDDED for subject in SUBJECTS]
@@ -240,7 +238,7 @@ def has_same_effect(plain, trial):
     return (type(plain.outcome.error), plain.state) == (type(trial.outcome.error), trial.state)
 
 
-@each_subject(quick=["store"], gate=SUBJECTS)
+@each_subject(ordinary=["store"])
 @pytest.mark.parametrize("scope", [rolled_back, under_a_lost_outer_lock])
 def test_no_call_leaves_a_trace_after_a_rollback_or_without_its_lock(survey, scope):
     trials = survey.trials(scope)
@@ -248,7 +246,8 @@ def test_no_call_leaves_a_trace_after_a_rollback_or_without_its_lock(survey, sco
     assert_none([f"{call} left a trace" for call, trial in trials.items() if trial.has_trace])
 
 
-@each_subject(gate=["store"])
+@pytest.mark.long
+@each_subject()
 def test_the_generated_calls_succeed_and_the_writes_leave_a_trace(survey):
     faults = []
     for name in {call.name for call in survey.plain}:
@@ -264,7 +263,8 @@ def test_the_generated_calls_succeed_and_the_writes_leave_a_trace(survey):
     assert_none(faults)
 
 
-@each_subject(gate=["store"])
+@pytest.mark.long
+@each_subject()
 def test_a_transaction_refuses_only_the_documented_calls(survey):
     faults = []
     for call, plain, trial in survey.compare(rolled_back):
@@ -280,11 +280,13 @@ def test_a_transaction_refuses_only_the_documented_calls(survey):
     assert_none(faults)
 
 
-@each_subject(gate=["store"])
+@pytest.mark.long
+@each_subject()
 def test_every_write_and_no_read_reports_a_lost_outer_lock(survey):
     check_lost_lock(survey, under_a_lost_outer_lock)
 
 
+@pytest.mark.long
 @each_subject()
 def test_every_write_and_no_read_reports_a_lost_lock(survey):
     check_lost_lock(survey, under_a_lost_lock)
@@ -304,6 +306,7 @@ def check_lost_lock(survey, scope):
     assert_none(faults)
 
 
+@pytest.mark.long
 @each_subject()
 def test_a_held_lock_does_not_change_the_effect_of_a_call(survey):
     assert_none(
@@ -315,6 +318,7 @@ def test_a_held_lock_does_not_change_the_effect_of_a_call(survey):
     )
 
 
+@pytest.mark.long
 @each_subject()
 def test_a_committed_call_has_its_plain_effect_unless_it_is_refused(survey):
     assert_none(
@@ -326,11 +330,13 @@ def test_a_committed_call_has_its_plain_effect_unless_it_is_refused(survey):
     )
 
 
-@each_subject(gate=["store"])
+@pytest.mark.long
+@each_subject()
 def test_a_read_in_a_transaction_is_validated(survey):
     check_reads(survey, rewrite_everything)
 
 
+@pytest.mark.long
 @each_subject()
 def test_a_read_in_a_transaction_is_validated_against_deletes(survey):
     check_reads(survey, delete_everything)
@@ -349,8 +355,7 @@ def check_reads(survey, rival):
     assert_none([f"{call} is unchecked" for call, trial in trials.items() if trial.outcome.result])
 
 
-@pytest.mark.slow
-@pytest.mark.gate
+@pytest.mark.long
 @pytest.mark.parametrize("kind", EMBEDDED)
 def test_an_added_method_that_escapes_its_scope_is_caught(kind, tmp_path, monkeypatch):
     async def escape(call):

@@ -380,7 +380,7 @@ def test_joined_calls_do_what_plain_calls_do(kind, sequence):
     compare(kind, sequence)
 
 
-@pytest.mark.release
+@pytest.mark.long
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("kind", EMBEDDED)
 @examples(400)

@@ -542,8 +542,7 @@ async def test_a_joined_get_many_reads_its_keys_together():
 # Locks
 
 
-@pytest.mark.slow
-@pytest.mark.smoke("blocking-store-outer")
+@pytest.mark.long_except("blocking-store-outer")
 @pytest.mark.parametrize("lost", ["outer", "middle", "inner"])
 @pytest.mark.parametrize("through", ["store", "outer", "inner"])
 @on_both_clients
@@ -614,7 +613,7 @@ async def test_renew_confirms_the_lock_first(kv):
             await done(kv.renew(versions))
 
 
-@pytest.mark.release
+@pytest.mark.long
 @on_both_clients
 async def test_bulk_writes_under_a_lock_may_exceed_a_transaction(kv):
     keys = [f"k{n}" for n in range(LARGE_TRANSACTION_OPERATIONS_MAX + 1)]

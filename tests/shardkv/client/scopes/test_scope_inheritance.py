@@ -339,7 +339,7 @@ def test_an_early_release_does_not_free_the_blocks_threads(kv):
         assert job.result() is LockLost
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_thread_can_run_the_first_transaction_after_the_main_thread_has_ended():
     program = """
 import sys, threading, shardkv
@@ -495,8 +495,7 @@ def test_a_generator_in_a_locks_block_fences_its_consumer_until_it_ends(kv, ends
     kv.put("a", "2", if_version=0)
 
 
-@pytest.mark.slow
-@pytest.mark.gate
+@pytest.mark.long
 @pytest.mark.parametrize("dependency", ["def", "async def"])
 @pytest.mark.parametrize("handler", ["def", "async def"])
 def test_a_fastapi_dependency_fences_its_request_and_no_other(kv, dependency, handler):
@@ -599,8 +598,7 @@ with shardkv.connect(sys.argv[1]) as kv:
 """
 
 
-@pytest.mark.release
-@pytest.mark.gate
+@pytest.mark.long
 @pytest.mark.retryable
 def test_a_spawned_greenlet_inherits_the_scope_and_an_unrelated_one_does_not():
     with LocalCluster(nodes=1) as cluster:  # An embedded store does not run under gevent.
@@ -634,7 +632,7 @@ with shardkv.open(":memory:") as kv:
 """
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_eventlets_spawn_and_gevents_native_pool_are_fenced():
     done = subprocess.run([sys.executable, "-c", OTHER_SPAWNS], capture_output=True, text=True)
 

@@ -245,14 +245,13 @@ def covering_pairs(cases):
     return chosen
 
 
-@pytest.mark.slow
-@pytest.mark.smoke("put-blocking")
+@pytest.mark.long_except("put-blocking")
 @pytest.mark.parametrize(
     "kind",
     [
-        pytest.param("blocking", marks=pytest.mark.gate),
-        pytest.param("asyncio", marks=pytest.mark.release),
-        pytest.param(CLUSTER, marks=pytest.mark.gate),
+        "blocking",
+        pytest.param("asyncio", marks=pytest.mark.long),
+        CLUSTER,
     ],
 )
 @pytest.mark.parametrize("method", NOT_OFFERED)
@@ -263,7 +262,7 @@ def test_every_pair_of_options_works_or_is_refused(kind, method):
     check(kind, covering_pairs(working) + covering_pairs(failing))
 
 
-@pytest.mark.release
+@pytest.mark.long
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("kind", [*EMBEDDED, CLUSTER])
 @pytest.mark.parametrize("method", NOT_OFFERED)

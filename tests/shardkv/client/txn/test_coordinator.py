@@ -49,7 +49,6 @@ from tests.support.coordinator_steps import (
     request_of,
     steps_of,
 )
-from tests.support.seeds import some
 
 SHARDS = 4
 ACCOUNTS = 6
@@ -409,8 +408,8 @@ async def run_seed(seed: int) -> Counter[str]:
     return world.saw
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seeds", some([range(at, at + 15) for at in range(0, 600, 15)]))
+@pytest.mark.long
+@pytest.mark.parametrize("seeds", [range(at, at + 15) for at in range(0, 600, 15)])
 def test_transactions_are_atomic_under_message_loss_and_crashes(seeds: range) -> None:
     saw: Counter[str] = Counter()
     for seed in seeds:

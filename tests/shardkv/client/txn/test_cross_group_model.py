@@ -37,7 +37,6 @@ from tests.support.coordinator_steps import (
 )
 from tests.support.cross_group_model import run, shard_of
 from tests.support.migration_model import GIDS, seen_in
-from tests.support.seeds import some
 from tests.support.stores import S2, S3, ok
 from tests.support.two_phase_commit import Bank
 
@@ -53,8 +52,8 @@ SEEN = (
 """States that the runs must reach. A model that never reaches the hard states proves nothing."""
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seeds", some([range(10), range(10, 300)]))
+@pytest.mark.long
+@pytest.mark.parametrize("seeds", [range(10), range(10, 300)])
 def test_transactions_over_groups_are_done_whole_and_once(seeds: Sequence[int]) -> None:
     """Invariants X1 to X5 and X8 hold under any crashes and shard migrations."""
     seen = seen_in(run(seed) for seed in seeds)

@@ -133,7 +133,7 @@ class _Row(_Clerk):
         return Written((self.row.version,))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(10))
 def test_reported_outcomes_match_writes_under_many_timeouts(seed: int) -> None:
     async def add(t: Transaction) -> None:
@@ -200,8 +200,6 @@ def test_timeout_waiting_for_more_keys_keeps_other_callers_turn() -> None:
     run(main(), seed=1)
 
 
-@pytest.mark.smoke("7")
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
 def test_keys_stay_exclusive_when_waiters_are_cancelled(seed: int) -> None:
     async def main() -> None:

@@ -25,7 +25,7 @@ KEYS += [b"{a}", b"{a}x", b"{a}y", CLAIM, SIBLING]
 PREFIXES = [b"", b"", b"a", b"a/", b"{", b"{a}", b"{a}/lock/", b"\0", b"\xff", b"none"]
 
 
-@pytest.fixture(scope="module", params=["memory", pytest.param("shared", marks=pytest.mark.slow)])
+@pytest.fixture(scope="module", params=["memory", pytest.param("shared", marks=pytest.mark.long)])
 def store(request: Any, tmp_path_factory: pytest.TempPathFactory) -> Iterator[shardkv.Store]:
     directory, is_shared = tmp_path_factory.mktemp("ranges"), request.param == "shared"
     path = directory / "store" if is_shared else ":memory:"
@@ -139,7 +139,7 @@ def play(kv: shardkv.Store, transact: Callable[..., None], model: Model) -> None
     assert {key: row.value for key, row in kv.snapshot(prefix="").items()} == model.state()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("is_fenced", [False, True])
 def test_blocking_listings_and_reruns_match_a_model(kv: shardkv.Store, is_fenced: bool) -> None:
     with ExitStack() as stack:
@@ -174,7 +174,7 @@ async def play_async(kv: aio.Store, model: Model) -> None:
     assert await kv.get_many(KEYS) == dict.fromkeys(KEYS) | model.state()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @in_virtual_time
 async def test_concurrent_listings_across_groups_match_a_model() -> None:
     async with one_node(1, 2, 1) as node:
@@ -359,7 +359,6 @@ def test_an_interrupted_listing_writes_nothing_and_is_not_retried(
     assert len(runs) == 2 and "b" not in kv
 
 
-@pytest.mark.slow
 def test_many_listings_make_a_large_transaction(memory: shardkv.Store) -> None:
     def function(t: shardkv.Transaction) -> int:
         total = sum(len(t.list(f"{at}/")) for at in range(20))  # 20 checks in each of 64 shards
@@ -374,7 +373,7 @@ def test_many_listings_make_a_large_transaction(memory: shardkv.Store) -> None:
         memory.transact(lambda t: [t.list(f"{at}/") for at in range(513)])
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_taking_keys_one_at_a_time_counts_each_once(memory: shardkv.Store) -> None:
     memory.put_many({f"job/{at:03}": "" for at in range(200)})
 
@@ -386,7 +385,7 @@ def test_taking_keys_one_at_a_time_counts_each_once(memory: shardkv.Store) -> No
     assert memory.count() == 0
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_pages_share_one_check(memory: shardkv.Store) -> None:
     memory.put_many({f"{{tag}}{at:03}": "" for at in range(600)})  # A key allows 512 checks.
     counts: list[int] = []
@@ -403,7 +402,7 @@ def test_pages_share_one_check(memory: shardkv.Store) -> None:
     assert counts == [600, 599]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(("keys", "size"), [(RANGE_KEYS_MAX, 0), (16, MIB)])
 def test_a_transaction_lists_up_to_the_limits(memory: shardkv.Store, keys: int, size: int) -> None:
     memory.put_many({f"a/{at:05}": bytes(size) for at in range(keys)})

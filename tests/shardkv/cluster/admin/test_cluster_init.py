@@ -58,7 +58,6 @@ def test_the_default_cluster() -> None:
     assert len(new_cluster_file(ClusterOptions(data=Path("/data"), nodes=6), "ab" * 16).groups) == 2
 
 
-@pytest.mark.slow
 def test_copied_cluster_directory_uses_its_own_data(tmp_path: Path) -> None:
     """The copy must not use the data in the original directory."""
     first, copied = tmp_path / "data", tmp_path / "before"
@@ -125,7 +124,6 @@ def test_conflicting_flags_are_rejected(flags: dict[str, int], said: str) -> Non
         new_cluster_file(ClusterOptions(data=Path("/data"), **flags), "")
 
 
-@pytest.mark.slow
 def test_an_empty_directory_gets_a_cluster_and_the_same_one_is_resumed(tmp_path: Path) -> None:
     made = prepare_cluster(plan(tmp_path))
 
@@ -139,8 +137,7 @@ def test_an_empty_directory_gets_a_cluster_and_the_same_one_is_resumed(tmp_path:
     assert files(tmp_path) == before
 
 
-@pytest.mark.smoke("14")
-@pytest.mark.slow
+@pytest.mark.long_except("14")
 @pytest.mark.parametrize("step", [1, 2, 7, 8, 13, 14])
 def test_init_resumes_after_crash_at_any_step(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: int
@@ -176,8 +173,7 @@ def test_init_resumes_after_crash_at_any_step(
     assert [path.name for path in tmp_path.iterdir() if path.suffix == ".new"] == []
 
 
-@pytest.mark.smoke("base_port-7400")
-@pytest.mark.slow
+@pytest.mark.long_except("base_port-7400")
 @pytest.mark.parametrize(
     ("flag", "value"),
     [("nodes", 3), ("groups", 2), ("replicas", 2), ("shards", 5), ("base_port", 7400)],

@@ -67,7 +67,7 @@ def test_preview_rejects_what_the_controller_rejects(
         preview_config(controller.machine.view, change)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("gids", [(4,), (5, 4)], ids=["one group", "two groups"])
 def test_a_dry_run_predicts_a_join_after_shards_were_moved(gids: tuple[int, ...]) -> None:
     """A plain `Join` would also even out groups 1 to 3. Groups 4 and 5 leave, to join again."""

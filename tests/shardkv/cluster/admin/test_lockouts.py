@@ -82,8 +82,7 @@ async def admin_of(table: UserTable, *, asks_certificates: bool = False) -> User
     return made(lambda: NOW)
 
 
-@pytest.mark.smoke("expiring-drop the password")
-@pytest.mark.slow
+@pytest.mark.long_except("expiring-drop the password")
 @pytest.mark.parametrize(
     "edit",
     [

@@ -93,8 +93,7 @@ def test_user_change_is_refused_with_a_silent_node_or_no_operator() -> None:
     run(main())
 
 
-@pytest.mark.smoke("the operator is out")
-@pytest.mark.slow
+@pytest.mark.long_except("the operator is out")
 @pytest.mark.parametrize(
     ("says", "lagging"),
     [
@@ -165,7 +164,7 @@ def test_node_check_requires_mutual_auth_and_an_operator(
         check_nodes(answers, table)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_two_step_token_rotation_keeps_the_password() -> None:
     old, new = secret("writer"), Credential("writer", b"n" * 32)
     table = users.with_token(users.with_password(TABLE, "writer", "twelve chars"), new)

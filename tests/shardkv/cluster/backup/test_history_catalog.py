@@ -28,7 +28,7 @@ def summaries(history: SyntheticHistory) -> list[catalog.Summary]:
     return catalog.summarize(history, catalog.list_series(history))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_the_newest_point_not_after_a_time_is_selected_from_overlapping_series() -> None:
     rng = Random(1)
     for _ in range(15):
@@ -173,7 +173,6 @@ def test_a_snapshot_that_skips_entries_may_hide_a_delete(is_new_series, index, u
     assert [gap for one in summaries(history) for gap in one.gaps] == [(1000, 1100)]
 
 
-@pytest.mark.slow
 def test_a_delete_is_listed_once_with_the_last_point_before_its_first_step() -> None:
     rng = Random(1)
     for _ in range(20):

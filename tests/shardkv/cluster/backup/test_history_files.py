@@ -70,8 +70,7 @@ DAMAGE = {
 }
 
 
-@pytest.mark.smoke("body altered")
-@pytest.mark.slow
+@pytest.mark.long_except("body altered")
 @pytest.mark.parametrize("damage", DAMAGE)
 def test_damage_to_any_file_names_it_and_the_last_good_point(history: History, damage: str):
     series = day(history, 1)
@@ -200,7 +199,7 @@ def listing(name: str, *times: int) -> Series:
     return Series(name, [SegmentName(at, time, False) for at, time in enumerate(times, 1)], [], {})
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_time_selects_the_newest_point_that_is_not_after_it(history: History) -> None:
     points = day(history, 1).points
 

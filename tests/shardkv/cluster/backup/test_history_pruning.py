@@ -8,7 +8,6 @@ from typing import NamedTuple
 import pytest
 
 from shardkv.cluster.backup.history.pruning import prune
-from tests.support.seeds import some
 from tests.support.synthetic_histories import OURS, THEIRS, Step, SyntheticHistory
 
 FLAWS = ("damaged", "damaged", "other cluster", "foreign file", "partial file", *[""] * 5)
@@ -69,9 +68,9 @@ def obstacle(series: Written, kept: list[Written], current: Written, cutoff: int
     return "" if successors else "no successor"
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("is_clock_right", [True, False])
-@pytest.mark.parametrize("seed", some(range(4)))
+@pytest.mark.parametrize("seed", range(4))
 def test_a_series_is_pruned_only_if_an_intact_one_replaces_it(seed, is_clock_right) -> None:
     rng, seen = Random(seed), Counter[str]()
     for _ in range(200):

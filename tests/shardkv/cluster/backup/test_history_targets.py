@@ -210,7 +210,7 @@ def test_the_parts_of_an_upload_have_one_size(target: RemoteTarget, step: int) -
     assert list(target._files.uploads.values()) == [[bytes(PART)] * 2 * step]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("target", ["bucket"], indirect=True)
 @pytest.mark.parametrize("is_noted", [False, True])
 def test_extract_fetches_segments_once_and_concurrently(
@@ -287,7 +287,7 @@ sys.exit(run(sys.argv[1:]))
 """
 
 
-@pytest.mark.release
+@pytest.mark.long
 @pytest.mark.parametrize("target", ["directory"], indirect=True)
 def test_ctrl_c_ends_an_extraction_whose_target_hangs(target: Target, tmp_path: Path) -> None:
     target.delete_series(SERIES)

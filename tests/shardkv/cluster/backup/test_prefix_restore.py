@@ -116,8 +116,8 @@ async def import_from_python(kv, path: Path) -> Counter[Omission]:
 both_importers = pytest.mark.parametrize("run_import", [import_as_command, import_from_python])
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", some(range(8)))
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(8))
 def test_an_export_from_a_backup_equals_one_from_the_store(seed: int, tmp_path: Path) -> None:
     async def main():
         async with embedded_store() as store:
@@ -182,8 +182,6 @@ def test_a_deleted_prefix_returns_and_existing_keys_stay(seed: int, run_import, 
     asyncio.run(main())
 
 
-@pytest.mark.smoke("collection-import_as_command", "file-import_as_command")
-@pytest.mark.slow
 @both_importers
 @pytest.mark.parametrize("kind", ["collection", "file"])
 def test_a_key_that_appears_during_its_import_is_kept(kind, run_import, tmp_path, monkeypatch):
@@ -216,7 +214,6 @@ def sibling_of(key: bytes) -> bytes:
     return sibling_prefix(key) + b"0" * 2 * ID_BYTES
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("prefix", [b"", b"old/"])
 @pytest.mark.parametrize("kind", ["export", "csv"])
 def test_only_absent_keys_get_their_siblings_back(kind, prefix, tmp_path: Path) -> None:
@@ -243,8 +240,7 @@ def test_only_absent_keys_get_their_siblings_back(kind, prefix, tmp_path: Path) 
     asyncio.run(main())
 
 
-@pytest.mark.smoke("put-import_from_python")
-@pytest.mark.slow
+@pytest.mark.long_except("put-import_from_python")
 @both_importers
 @pytest.mark.parametrize("failing", ["put", "txn"])
 def test_a_repeated_import_restores_every_sibling(failing, run_import, tmp_path, monkeypatch):
@@ -275,7 +271,6 @@ def test_a_repeated_import_restores_every_sibling(failing, run_import, tmp_path,
     asyncio.run(main())
 
 
-@pytest.mark.slow
 def test_if_absent_checks_the_keys_under_the_new_prefix(tmp_path: Path) -> None:
     async def main():
         async with embedded_store() as store:
@@ -310,7 +305,7 @@ def test_a_table_with_repeated_keys_is_refused_with_if_absent(tmp_path: Path) ->
     asyncio.run(main())
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("expiring", [1, 64, 640])
 def test_ttls_cost_an_export_no_read_per_key(expiring: int, tmp_path: Path, monkeypatch) -> None:
     decodes, read_rows = Counter(), SnapshotFile._read_rows
@@ -347,7 +342,6 @@ def backup(tmp_path: Path) -> Path:
     return asyncio.run(main())
 
 
-@pytest.mark.slow
 def test_a_snapshot_file_reads_like_a_sorted_map(backup: Path) -> None:
     with SnapshotFile(backup, read_manifest(backup).groups[1]) as file:
         rows, rng = list(file.range(b"", b"\xff")), Random(1)

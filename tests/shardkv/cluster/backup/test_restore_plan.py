@@ -15,8 +15,6 @@ from simulator.cluster import SimCluster
 from tests.support.one_node import in_virtual_time
 
 
-@pytest.mark.smoke("True")
-@pytest.mark.slow
 @pytest.mark.parametrize("grows", [False, True])
 @in_virtual_time
 async def test_a_plan_waits_for_the_data_and_then_adds_the_voters(tmp_path: Path, grows) -> None:

@@ -90,8 +90,7 @@ class Cluster:
             one.machine.reload(one.rows)
 
 
-@pytest.mark.slow
-@pytest.mark.smoke("0", "14", "29")
+@pytest.mark.long_except("0", "14", "29")
 @pytest.mark.parametrize("seed", range(30))
 def test_versions_rise_in_any_order_of_events(seed: int) -> None:
     cluster = Cluster(Random(seed))
@@ -126,7 +125,6 @@ def test_versions_rise_in_epochs_that_start_beyond_the_clock() -> None:
     assert versions == sorted(set(versions))
 
 
-@pytest.mark.slow
 def test_a_restore_records_its_parent_and_writes_nothing_elsewhere(
     tmp_path: Path, monkeypatch, capsys
 ) -> None:

@@ -58,7 +58,7 @@ def test_retries_are_summarized_even_if_the_figures_in_the_reason_change() -> No
     ]
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_day_of_starting_and_canceling_a_change_leaves_few_events() -> None:
     """Each attempt cancels another replica ID, since IDs are never reused."""
     healer = Healer()

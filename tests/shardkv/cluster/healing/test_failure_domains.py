@@ -85,8 +85,6 @@ class Zones:
         return [closeness([self.at[name] for name in names]) for names in self.voters]
 
 
-@pytest.mark.slow
-@pytest.mark.smoke("0", "149", "299")
 @pytest.mark.parametrize("seed", range(300))
 def test_replica_spreading_converges_from_any_layout(seed: int) -> None:
     """Each move spreads one group further and changes no other. In the end, a group is spread
@@ -205,8 +203,7 @@ def test_spreading_move_is_not_aborted_because_source_is_alive() -> None:
     assert isinstance(taken_back, AbortChange)
 
 
-@pytest.mark.slow
-@pytest.mark.smoke("counts0")
+@pytest.mark.long_except("counts0")
 @pytest.mark.parametrize("counts", list(product((1, 2, 3), repeat=3)))
 def test_every_group_survives_any_zone_however_many_nodes_each_has(counts: tuple[int, ...]) -> None:
     """Bootstrap ignores locations, so the planner has to fix the initial placement."""

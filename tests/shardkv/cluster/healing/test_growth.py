@@ -104,7 +104,7 @@ def test_a_group_that_has_left_is_neither_joined_again_nor_replaced() -> None:
     assert plan(replace(view, growth=left), POLICY)[:2] == (None, ())
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_cluster_stays_balanced_as_nodes_join_one_by_one() -> None:
     model = with_nodes(3)
     for count in range(4, 41):
@@ -115,8 +115,6 @@ def test_cluster_stays_balanced_as_nodes_join_one_by_one() -> None:
         assert all(model.shares().values()), count
 
 
-@pytest.mark.smoke("6-64-2")
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("nodes", "shards", "groups"),
     [(4, 64, 4), (5, 64, 5), (6, 64, 2), (6, 8, 2), (9, 64, 3), (48, 64, 16), (100, 64, 64)],
@@ -236,7 +234,7 @@ def test_an_imbalance_that_no_step_can_remove_is_explained(
     assert model.settle() == (line,)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_an_interrupted_creation_is_completed_wherever_it_stopped() -> None:
     (whole,) = with_nodes(4).steps()
     for sizes in product(range(4), repeat=3):
@@ -260,9 +258,8 @@ def test_an_unjoined_group_that_is_not_needed_is_due_to_be_discarded() -> None:
     )
 
 
-@pytest.mark.smoke("5")
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", some(range(150), quick=10))
+@pytest.mark.long_except("5")
+@pytest.mark.parametrize("seed", some(range(150), ordinary=10))
 def test_random_histories_keep_the_invariants(seed: int) -> None:
     """The steps end, no move lowers fault tolerance, and a death alone creates no group."""
     rng = Random(seed)

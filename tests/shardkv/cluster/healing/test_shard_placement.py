@@ -112,9 +112,8 @@ def test_a_plan_for_load_does_not_make_the_data_uneven() -> None:
     assert peak(model, size) <= EVEN
 
 
-@pytest.mark.smoke("8")
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", some(range(100), quick=10))
+@pytest.mark.long_except("8")
+@pytest.mark.parametrize("seed", some(range(100), ordinary=10))
 def test_plans_converge_under_constant_load_without_raising_peak(seed: int) -> None:
     rng = Random(seed)
     model = settled(rng.choice([5, 6, 9, 12, 30]))

@@ -11,9 +11,9 @@ from shardkv.cluster.recovery.service import SUPERSEDED, RecoveryService
 from tests.support.hosts import GID
 from tests.support.raft_hosts import SHORT_LOGS, begin_install, lagging_follower, start_three_hosts
 
+pytestmark = pytest.mark.long
 
-@pytest.mark.slow
-@pytest.mark.patches
+
 def test_survivor_superseded_during_install_stays_recoverable() -> None:
     async def main() -> None:
         world, leader = await start_three_hosts(SHORT_LOGS)

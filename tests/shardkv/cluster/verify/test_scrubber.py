@@ -67,7 +67,6 @@ def run_scenario(
     run(main(), seed=1)
 
 
-@pytest.mark.slow
 def test_each_shard_is_compared_once_a_day_and_never_all_at_once() -> None:
     async def scenario(inspector: Days) -> None:
         await asyncio.sleep(10 * ROUND_SECONDS)

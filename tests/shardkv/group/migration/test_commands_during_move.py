@@ -671,14 +671,14 @@ def test_writes_survive_a_disturbed_move_at_every_position(scenario):
     assert {"copying rows", "catching up", "before the freeze", "frozen", "installed"} <= {*names}
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("group", GROUPS)
 def test_command_survives_a_move_at_every_position(group):
     for name in cases_of(group):
         run_at_every_position(name, "plain")
 
 
-@pytest.mark.release
+@pytest.mark.long
 @pytest.mark.parametrize("scenario", SCENARIOS)
 def test_every_command_survives_a_disturbed_move(scenario):
     """Run each case at every fourth position. All positions would take a quarter of an hour."""

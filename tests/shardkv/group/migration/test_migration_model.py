@@ -38,12 +38,11 @@ from tests.support.migration_model import (
     run,
     seen_in,
 )
-from tests.support.seeds import some
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 
-@pytest.mark.parametrize("seed", some(range(40), 10))
+@pytest.mark.parametrize("seed", range(40))
 def test_shards_move_under_random_schedules(seed: int) -> None:
     """Checks S1 to S5, S7 to S9, S12, C3 and C5, and that cached state matches the rows after a
     crash."""
@@ -231,7 +230,6 @@ def test_model_detects_injected_bugs(
     assert invariant in str(caught.value)
 
 
-@pytest.mark.release
 def test_random_schedules_cover_the_hard_states() -> None:
     """A model that never sees the hard states proves nothing."""
     seen = seen_in(run(f"probes {seed}") for seed in range(72))

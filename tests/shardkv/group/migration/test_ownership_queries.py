@@ -35,9 +35,6 @@ N2 = ConfigNumber(2)
 DEAD = None
 
 
-pytestmark = pytest.mark.patches  # `CopySource` replaces a compiled class
-
-
 class CopySource:
     """The leader of group A, which has frozen shard 0. The shard goes to B, and then to `later`.
 

@@ -26,7 +26,6 @@ from shardkv.protocol.kv import encode_message
 
 DEAD, ALIVE, LEADS = (Address(name) for name in ("dead", "alive", "leads"))
 NUMBER = ConfigNumber(5)
-pytestmark = pytest.mark.patches  # the stand-ins around the driver replace compiled classes
 
 
 class Members:

@@ -184,7 +184,7 @@ async def read_file(clerk: AsyncStore, key: bytes) -> bytes:
         return await file.read()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_restricted_user_can_use_all_features_within_its_prefix() -> None:
     async def scenario(world: AuthorizedCluster) -> None:
         world.change(WRITER._replace(reads=(b"shared/",)))
@@ -342,7 +342,7 @@ def test_session_ownership_survives_elections_and_migration() -> None:
     with_users(scenario)
 
 
-@pytest.mark.release
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(2))
 def test_restricted_user_gets_outcomes_despite_crashes_and_moves(seed: int) -> None:
     """As for an unrestricted user, its sessions and transactions remain its own."""

@@ -3,8 +3,6 @@
 import asyncio
 from types import SimpleNamespace
 
-import pytest
-
 from labrpc.sim.loop import run
 from shardkv.group.server.admission.weights import IN_FLIGHT_WEIGHT_MAX, WeightLimit
 from shardkv.protocol.commands import IndexStep
@@ -14,7 +12,6 @@ from tests.support.stores import S0, served
 STEP = Proposal(b"", IndexStep(S0, b"r/", b"0" * 16, 1))
 
 
-@pytest.mark.patches
 def test_commands_count_until_they_are_applied_even_if_their_client_leaves():
     async def main():
         group = served()

@@ -73,7 +73,6 @@ def frame(bounds: Bounds, after: bytes | None = None, prefix: bytes = b"") -> Li
     return list_request(A, prefix, after=after, bounds=bounds)
 
 
-@pytest.mark.patches
 def test_reverse_pages_and_counts_stop_before_a_locked_key() -> None:
     server = replica_with(b"a", b"b", b"d", b"f", b"g")
     server.machine.shards[S0].txns.write_locks = {b"c": None, b"e": None}
@@ -95,7 +94,6 @@ def test_one_step_of_a_count_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None
     assert (step.counted, step.parts) == (2, (ShardPage(3, True),))
 
 
-@pytest.mark.patches
 @pytest.mark.parametrize("reverse", [False, True])
 def test_bounds_and_cursors_never_reach_outside_the_prefix(reverse: bool) -> None:
     server = replica_with(b"a", b"web/1", b"z")

@@ -49,7 +49,6 @@ def says(
     return run(main())
 
 
-@pytest.mark.patches
 @pytest.mark.parametrize(
     ("heard", "settled"),
     [
@@ -65,7 +64,6 @@ def test_takeover_is_confirmed_only_by_the_same_group_uuid(
     assert says(owner(), heard).taken_over is settled
 
 
-@pytest.mark.patches
 def test_a_replica_that_has_stopped_names_no_leader() -> None:
     """It would name its last known leader forever, perhaps itself, and callers would keep going
     there."""

@@ -5,8 +5,6 @@ from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any, cast
 
-import pytest
-
 from labrpc.sim.loop import run
 from raft.types import GroupUuid, Index
 from shardctrler.types import GroupInfo
@@ -23,7 +21,6 @@ from tests.support.stores import S0, A, B, Group, History, configure, put
 NSHARDS = 4
 
 
-@pytest.mark.patches
 def test_session_mark_uses_the_epoch_of_the_log_with_the_write() -> None:
     """The group was recovered, so its epoch is later than its takeover of the shard. A read in the
     same frame is confirmed late, after the shard has migrated away."""

@@ -200,13 +200,11 @@ def test_no_key_expires_early(seed: int) -> None:
     assert world.early == 0
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("make", "mistake"),
     [
-        pytest.param(
-            Careless, "", id="a reading that the log does not set back", marks=pytest.mark.patches
-        ),
+        pytest.param(Careless, "", id="a reading that the log does not set back"),
         pytest.param(ShardClocks, "before its barrier", id="a leader that tells the time too soon"),
         pytest.param(ShardClocks, "a renewal says no time", id="a renewal that says no time"),
     ],
@@ -217,8 +215,7 @@ def test_model_detects_injected_bugs(
     assert sum(simulate_clocks(seed, make, mistake).early for seed in range(8)) > 0
 
 
-@pytest.mark.slow
-@pytest.mark.patches
+@pytest.mark.long
 def test_reanchoring_the_clock_at_each_command_delays_expiry() -> None:
     """Each command loses its commit latency, which is up to several seconds here."""
 

@@ -40,8 +40,6 @@ from shardkv.protocol.files import GUARD, chunk_key
 from tests.support.one_node import in_virtual_time
 from tests.support.stores import S0, S1, S2, S3, A, B, Group, configures, row
 
-pytestmark = pytest.mark.patches  # A compiled `LeaderTask` accepts only a real replica.
-
 OWNERS = (A, A, B, B)
 SEQ, FLOOR = 101, 100
 READ = (Check(CheckKind.VERSION, b"read", 0),)

@@ -313,7 +313,7 @@ def test_batch_logs_one_change_record_per_key(group: Group) -> None:
     )
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(20))
 def test_batch_result_cache_matches_stored_rows(seed: int) -> None:
     """One replica restarts repeatedly. Both must write the same rows and return the same

@@ -20,8 +20,9 @@ from shardkv.protocol.commands import Command
 from tests.support.cross_group_model import run as over_groups
 from tests.support.memory_rows import MemoryRows
 from tests.support.migration_model import NSHARDS, World
-from tests.support.seeds import some
 from tests.support.transaction_model import run as within_groups
+
+pytestmark = pytest.mark.long
 
 Log = Sequence[Sequence[Command]]
 Outcome = tuple[list[bytes], list[tuple[bytes, bytes | None]]]
@@ -80,8 +81,7 @@ def led(gid: GroupId, log: Log, rng: Random) -> Outcome:
     return [answer.encode() for answer in answers], written
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", some(range(40), 2))
+@pytest.mark.parametrize("seed", range(40))
 @pytest.mark.parametrize("run_model", [within_groups, over_groups], ids=["one group", "several"])
 def test_replicas_agree_with_cold_and_warm_caches(
     run_model: Callable[[int], World], seed: int

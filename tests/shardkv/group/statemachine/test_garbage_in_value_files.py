@@ -13,7 +13,6 @@ from tests.support.shard_states import sole_owner
 from tests.support.stores import S0, A
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["moved shard", "replaced state", "dropped replica"])
 def test_garbage_is_deleted_without_reading_its_values(tmp_path, monkeypatch, kind):
     group, _ = sole_owner()

@@ -165,10 +165,9 @@ def send_random_command(shard, rng, indexes):
 
 
 @pytest.mark.parametrize(
-    "seed", [0, 1, *[pytest.param(n, marks=pytest.mark.release) for n in range(2, 100)]]
+    "seed", [0, 1, *[pytest.param(n, marks=pytest.mark.long) for n in range(2, 100)]]
 )
-@pytest.mark.slow
-@pytest.mark.smoke("0")
+@pytest.mark.long_except("0")
 def test_a_restart_after_any_command_changes_no_lock_and_no_result(seed):
     shard, rng, indexes = Shard(), Random(seed), [PLAIN, UNIQUE]
     held, changes_under_locks = shard.group.machine.shards[S0], 0

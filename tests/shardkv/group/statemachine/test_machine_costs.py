@@ -41,7 +41,6 @@ def test_no_migration_step_scans_rows_at_the_source():
     assert group.rows.seeks == 0
 
 
-@pytest.mark.patches  # Compiled code does not call the methods of a subclass of `list`.
 def test_a_step_within_a_transfer_does_not_visit_every_shard():
     class ScanCountingList(list):
         scans = 0

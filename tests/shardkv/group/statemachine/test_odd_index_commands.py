@@ -133,7 +133,7 @@ def random_write(rng, shard):
 
 
 @pytest.mark.parametrize(
-    "seed", [*range(3), *[pytest.param(seed, marks=pytest.mark.release) for seed in range(3, 200)]]
+    "seed", [*range(3), *[pytest.param(seed, marks=pytest.mark.long) for seed in range(3, 200)]]
 )
 def test_entries_match_their_records_whatever_clients_send(seed):
     rng, shard, has_had_entries = Random(seed), Shard(), False

@@ -28,6 +28,8 @@ from shardkv.protocol.files import HIDDEN, HIDDEN_END
 from shardkv.protocol.range_checks import KEYS_END
 from tests.support.stores import S0, S2, A, B, Group, History, configure, put
 
+pytestmark = pytest.mark.long
+
 KEYS = [b"a", b"a/1", b"b", b"\0", b"\xff", b"\xff" * KEY_BYTES_MAX, HIDDEN, HIDDEN + b"x"]
 BOUNDS = [b"", *KEYS, HIDDEN[:-1], HIDDEN_END, KEYS_END]
 SHARDS = [*map(ShardId, (0, 0, 0, 0, 0, 1, 2, 9))]  # 2 is in another group, and 9 does not exist.
@@ -77,7 +79,6 @@ def command(rng, session, seq):
             return put(session, seq, rng.choice(KEYS), b"v", floor=seq)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(SEEDS))
 def test_every_command_gets_a_result_and_a_restart_restores_its_locks(seed):
     rng, group = Random(seed), Group(A)

@@ -17,11 +17,12 @@ from tests.support.migration_model import run as moved
 from tests.support.transaction_model import run as transacted
 from tests.support.versions import FIRST, SECOND, THIRD
 
+pytestmark = pytest.mark.long
+
 OLD_LOCKED = Answer(Code.SEQUENCE_OVER_WINDOW, (0,)).encode()
 """The answer of releases up to 0.9.0 for a locked key. No row ever records it."""
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("version", "run_model"),
     [

@@ -29,7 +29,6 @@ from tests.support.memory_rows import MemoryRows
 from tests.support.migration_model import (
     seen_in,
 )
-from tests.support.seeds import some
 from tests.support.transaction_model import is_true, run
 
 SEEN = (
@@ -38,8 +37,8 @@ SEEN = (
 )  # fmt: skip
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seeds", some([range(6), range(6, 60)]))
+@pytest.mark.long
+@pytest.mark.parametrize("seeds", [range(6), range(6, 60)])
 def test_transactions_are_atomic_and_exactly_once_during_migration(seeds: Sequence[int]) -> None:
     seen = seen_in(run(seed) for seed in seeds)
 
@@ -111,7 +110,7 @@ def refusals_keep_the_versions_in_memory(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(transactions, "transact", broken)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
     "shortcut",
     [

@@ -240,7 +240,6 @@ def test_idempotent_commit_is_deduplicated_across_sessions() -> None:
     )
 
 
-@pytest.mark.patches
 def test_prepared_transaction_adds_no_calls_for_other_shards() -> None:
     """The test counts function calls, so it detects any extra call on the hot path."""
     bank = Bank()

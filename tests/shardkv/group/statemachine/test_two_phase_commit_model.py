@@ -52,11 +52,10 @@ from tests.support.migration_model import (
     run_random_events,
     seen_in,
 )
-from tests.support.seeds import some
 from tests.support.stores import Group
 from tests.support.transaction_model import COUNTER, TransactionWorld, added, is_true
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 NOT_FINAL = (
     *ELSEWHERE,
@@ -442,7 +441,7 @@ SEEN = (
 )  # fmt: skip
 
 
-@pytest.mark.parametrize("seeds", some([range(8), range(8, 80)]))
+@pytest.mark.parametrize("seeds", [range(8), range(8, 80)])
 def test_cross_group_transactions_are_atomic_and_exactly_once(seeds: Sequence[int]) -> None:
     seen = seen_in(run(seed) for seed in seeds)
 

@@ -63,7 +63,6 @@ class Hearing:
         self.world.network.isolate(here, [Address(name) for name in self.world.nodes])
 
 
-@pytest.mark.slow
 def test_permission_changes_propagate_quickly_and_are_persisted(tmp_path: Path) -> None:
     async def main() -> None:
         world = ControllerWorld(1)
@@ -229,7 +228,7 @@ def test_failed_logins_do_not_make_user_table_stale(tmp_path: Path) -> None:
     run(main())
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_long_partitioned_node_rejects_all_logins(tmp_path: Path) -> None:
     async def main() -> None:
         world = ControllerWorld(5)

@@ -121,7 +121,6 @@ def test_lost_lines_are_counted_once_file_is_writable(tmp_path: Path) -> None:
     assert [(line["event"], line["count"]) for line in lines] == [("lost", 1), ("backup", 1)]
 
 
-@pytest.mark.slow
 def test_http_audits_logins_denials_and_admin_actions_only(tmp_path: Path) -> None:
     lines = Lines()
 

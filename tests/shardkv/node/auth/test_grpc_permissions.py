@@ -94,7 +94,7 @@ async def port(directory: Path, table: Any = TABLE) -> AsyncIterator[Port]:
         await transport.close()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_every_grpc_call_enforces_its_permission(tmp_path: Path) -> None:
     """A call without a rule fails this test, so every new call must declare who may make it."""
 
@@ -132,7 +132,6 @@ def test_status_shows_only_login_info_to_anonymous_callers(tmp_path: Path) -> No
     asyncio.run(main())
 
 
-@pytest.mark.slow
 def test_enabling_auth_keeps_only_authorized_streams_open(tmp_path: Path) -> None:
     async def main() -> None:
         async with port(tmp_path, OPEN) as asked:
@@ -146,7 +145,6 @@ def test_enabling_auth_keeps_only_authorized_streams_open(tmp_path: Path) -> Non
     asyncio.run(main())
 
 
-@pytest.mark.slow
 def test_a_stream_ends_when_its_user_is_removed(tmp_path: Path) -> None:
     async def main() -> None:
         async with port(tmp_path) as asked:

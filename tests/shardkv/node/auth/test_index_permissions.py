@@ -37,8 +37,6 @@ from tests.support.permission_gateway import with_gateway
 from tests.support.permission_matrix import settle
 from tests.support.users import OPS, bearer, user
 
-pytestmark = pytest.mark.slow
-
 WHOLE = user("whole", writes=[b"b/"])
 READER = user("reader", reads=[b"b/"])
 PART = user("part", writes=[b"b/1"])
@@ -214,7 +212,7 @@ WRITES = {
 }
 
 
-@pytest.mark.smoke("http put", "http put with an idempotency key", "grpc fenced txn", "put")
+@pytest.mark.long_except("http put", "http put with an idempotency key", "grpc fenced txn", "put")
 @pytest.mark.parametrize("name", WRITES)
 def test_only_a_user_with_the_whole_prefix_learns_whether_a_value_is_taken(name, tmp_path):
     write = WRITES[name]
@@ -239,7 +237,7 @@ def test_only_a_user_with_the_whole_prefix_learns_whether_a_value_is_taken(name,
     with_index(tmp_path, scenario)
 
 
-@pytest.mark.smoke("http put", "grpc fenced txn")
+@pytest.mark.long_except("http put", "grpc fenced txn")
 @pytest.mark.parametrize("name", WRITES)
 def test_every_endpoint_rejects_a_misfit_for_every_user(name, tmp_path):
     write, misfit = WRITES[name], '{"email":[]}'
@@ -404,6 +402,7 @@ def test_not_even_an_operator_can_change_the_rows_of_an_index(tmp_path):
     with_index(tmp_path, scenario)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("one", [WHOLE, PART], ids=lambda one: one.name)
 def test_redis_reveals_whether_a_value_is_taken_only_to_a_user_with_the_whole_prefix(one, tmp_path):
     async def scenario(matrix):

@@ -18,7 +18,6 @@ from tests.support.certs import Authority
 from tests.support.wire import SOON, run
 
 
-@pytest.mark.slow
 def test_certificate_reload_ignores_half_rotated_key_pair(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -67,14 +66,11 @@ def copy(source: TlsFiles, target: TlsFiles, *, ca: bool = False) -> None:
             Path(str(other)).chmod(0o600)
 
 
-@pytest.mark.smoke("-1-the local certificate has expired")
-@pytest.mark.slow
 @pytest.mark.parametrize(("days", "flaw"), [(1, ""), (-1, "the local certificate has expired")])
 def test_own_expired_certificate_is_detected(days: int, flaw: str, tmp_path: Path) -> None:
     assert certs.flaw_of(Authority(tmp_path).sign("n1", ("n1",), days=days)) == flaw
 
 
-@pytest.mark.slow
 def test_own_certificate_from_untrusted_ca_is_detected(tmp_path: Path) -> None:
     mine = Authority(tmp_path / "a").sign("n1", ("n1",))
     other = Authority(tmp_path / "b", "other")
@@ -111,7 +107,7 @@ def test_only_http_port_logs_plain_http_handshake_hint(
     assert "HTTP: rejected a connection: the client sent plain HTTP" in caplog.text
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
 def test_tls_session_is_not_resumed_after_ca_rotation(
     version: ssl.TLSVersion, tmp_path: Path
@@ -152,7 +148,6 @@ def met(
     return client.session
 
 
-@pytest.mark.slow
 def test_key_is_reloaded_after_its_permissions_are_fixed(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -186,7 +181,7 @@ def test_node_warns_of_certificate_expiry(days: int, expected: str, tmp_path: Pa
     assert node.warnings(time.time() - 30 * 86_400) == ()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_expiry_warning_survives_missing_or_mismatched_files(tmp_path: Path) -> None:
     """An exception here would fail the node's probes. During a rotation, the new CA may be in place
     while the certificate is still from the old one."""
@@ -203,7 +198,7 @@ def test_expiry_warning_survives_missing_or_mismatched_files(tmp_path: Path) -> 
         assert "expires in 12 hours" in "".join(node.warnings(time.time() + 60 * 3600))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("fault", ["has expired", "is not valid yet"])
 def test_reload_keeps_valid_certificate_over_out_of_date_one(
     fault: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
@@ -234,7 +229,7 @@ def test_reload_keeps_valid_certificate_over_out_of_date_one(
     assert node.warnings(time.time()) == ()
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_running_node_validates_certificates_outside_its_event_loop(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -805,8 +805,7 @@ def revealing_selections(one, request):
     ]
 
 
-@pytest.mark.smoke("http-several", "grpc-several", "native-several", "native-reads-all")
-@pytest.mark.slow
+@pytest.mark.long_except("http-several", "grpc-several", "native-several", "native-reads-all")
 @pytest.mark.parametrize(
     ("endpoint", "name"),
     [
@@ -819,14 +818,13 @@ def test_no_request_reaches_beyond_the_users_prefixes(endpoint, name, tmp_path):
     run_matrix(tmp_path, ENDPOINTS[endpoint], [name], revealing_selections)
 
 
-@pytest.mark.release
+@pytest.mark.long
 @pytest.mark.parametrize("name", USERS)
 @pytest.mark.parametrize("endpoint", ENDPOINTS)
 def test_every_request_is_allowed_exactly_within_the_users_prefixes(endpoint, name, tmp_path):
     run_matrix(tmp_path, ENDPOINTS[endpoint], [name], lambda _, request: request.selections)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_abandoned", [False, True])
 def test_forged_collection_head_cannot_delete_another_users_segments(is_abandoned, tmp_path):
     """A range delete follows heads, and over HTTP and gRPC it does so with the node's access."""

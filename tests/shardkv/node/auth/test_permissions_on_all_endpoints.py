@@ -58,7 +58,6 @@ from tests.support.users import NOBODY, OPS, READER, TABLE, WRITER, bearer, user
 # The list
 
 
-@pytest.mark.slow
 def test_each_method_that_a_node_serves_has_a_rule(tmp_path: Path) -> None:
     port, directory = free_base_port(1), tmp_path / "n1"
     given = {"node": "n1", "client": f"127.0.0.1:{port}", "peer": f"127.0.0.1:{port + 1}"}

@@ -13,7 +13,6 @@ from tests.support.limited_users import AuthorizedCluster
 from tests.support.users import READER, TABLE, WRITER, bearer
 
 
-@pytest.mark.slow
 def test_the_native_protocol_denies_a_range_beyond_the_users_prefix(tmp_path: Path) -> None:
     async def body(world: World) -> None:
         judged = AuthorizedCluster(world.cluster, world.fronts[0].logins.authenticator)
@@ -36,7 +35,7 @@ def test_the_native_protocol_denies_a_range_beyond_the_users_prefix(tmp_path: Pa
     with_world(tmp_path, body, table=TABLE)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_an_http_delete_stops_when_its_user_is_removed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -62,7 +61,6 @@ def test_an_http_delete_stops_when_its_user_is_removed(
     with_world(tmp_path, body, table=TABLE)
 
 
-@pytest.mark.slow
 def test_a_restricted_user_deletes_only_its_own_collections(tmp_path: Path) -> None:
     own = collection(b"web/cart", b"{web/cart}/list/" + ID)
     other = collection(b"cart", b"{cart}/list/" + ID)

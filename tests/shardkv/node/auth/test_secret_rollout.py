@@ -52,7 +52,7 @@ def test_the_secret_is_required_once_every_peer_has_it_and_after_a_restart(tmp_p
     assert SecretRollout(tmp_path, lambda: SECRET, lambda: PEERS).is_complete
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_without_a_secret_a_certificate_for_a_node_identifies_it(tmp_path) -> None:
     files = Authority(tmp_path / "ca").sign("node", ["IP:127.0.0.1"])
     peer = PeerInfo("n2", "127.0.0.1:7400", 2, b"", ("127.0.0.1",), "ipv4:127.0.0.1:9")

@@ -296,7 +296,7 @@ def test_an_import_creates_the_definitions_and_keeps_a_stronger_index(kv, items,
         assert json.loads(other.get("item/a"))["price"] == "1.50"
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_a_restored_backup_has_the_entries_and_the_rules(tmp_path):
     def run(*words):
         subprocess.run([sys.executable, "-m", "shardkv", *words], cwd=tmp_path, check=True)

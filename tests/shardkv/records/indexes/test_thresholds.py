@@ -52,8 +52,7 @@ def check(kv, expected):
         assert ["r/" + name for name in view.where(x=x).keys()] == [key]  # noqa: SIM118
 
 
-@pytest.mark.smoke("reverse rows")
-@pytest.mark.slow
+@pytest.mark.long_except("reverse rows")
 @pytest.mark.parametrize("threshold", VALUE_SIZES.values(), ids=VALUE_SIZES)
 def test_entries_follow_a_record_of_any_size(kv, threshold):
     view = kv.view("r/")
@@ -84,8 +83,7 @@ def test_texts_and_keys_that_differ_in_their_last_byte_stay_distinct(kv, length)
     assert sorted(kv.view("r/").where(x=None).keys()) == texts
 
 
-@pytest.mark.smoke(f"{LOOKUPS_AT_ONCE}", f"{LOOKUPS_AT_ONCE + 1}")
-@pytest.mark.slow
+@pytest.mark.long_except("16", "17")
 @pytest.mark.parametrize("count", sorted({n for each in COUNTS.values() for n in around(each)}))
 def test_any_number_of_records_is_indexed_and_verified(kv, count):
     def puts(first):

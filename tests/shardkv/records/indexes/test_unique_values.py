@@ -273,7 +273,7 @@ async def test_a_put_that_expects_a_new_value_succeeds_after_the_index_is_droppe
         assert await kv.view("user/").count() == 2
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @in_virtual_time
 async def test_a_load_finds_a_duplicate_whose_guard_it_has_assumed_to_be_absent():
     async with one_node(1, 1) as node:

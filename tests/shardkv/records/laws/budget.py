@@ -6,7 +6,7 @@ from hypothesis import given, seed, settings
 RELEASE_FACTOR = 15
 
 efforts = pytest.mark.parametrize(
-    "effort", [1, pytest.param(RELEASE_FACTOR, marks=pytest.mark.release)], ids=["quick", "long"]
+    "effort", [1, pytest.param(RELEASE_FACTOR, marks=pytest.mark.long)], ids=["quick", "long"]
 )
 
 
