@@ -70,7 +70,31 @@ OWN_SUITES = [
 ]
 """These need the whole machine or an environment of their own (`tools/checks/suites.py`)."""
 
-SOAK = {"tests/": 1} | dict.fromkeys(OWN_SUITES, 0)
-GATE = SOAK | {"tests/": 30, "tests/processes/": 0, "tests/bench/": 0, "tests/restarts/": 0}
-RELEASE = GATE
-SLICES = {"gate": GATE, "release": RELEASE, "soak": SOAK}
+STEPS = {
+    "tests/": (40, 10),
+    "tests/bench/": (0, 0),  # These need PostgreSQL and an idle machine.
+    "tests/file_operations/": (120, 20),
+    "tests/labrpc/": (8, 2),
+    "tests/labs/": (80, 10),
+    "tests/overload/": (100, 20),
+    "tests/processes/": (240, 4),
+    "tests/restarts/": (120, 10),
+    "tests/robustness/": (80, 20),
+    "tests/scorecard/": (80, 10),
+    "tests/shardctrler/": (4, 1),
+    "tests/shardkv/": (30, 10),
+    "tests/shardkv/cluster/": (10, 2),
+    "tests/shardkv/datadir/": (10, 2),
+    "tests/shardkv/records/": (10, 5),
+    "tests/simulation/": (80, 20),
+    **dict.fromkeys(EVERY_COMMIT, (1, 1)),
+    **dict.fromkeys(PROCEDURES, (240, 1)),
+    **dict.fromkeys(OWN_SUITES, (0, 0)),
+}
+"""The steps of the gate and of the release check. The second divides the first."""
+
+SLICES = {
+    "gate": {prefix: gate for prefix, (gate, _) in STEPS.items()},
+    "release": {prefix: release for prefix, (_, release) in STEPS.items()},
+    "soak": {"tests/": 1, **dict.fromkeys(OWN_SUITES, 0)},
+}
