@@ -12,7 +12,7 @@ soak:  ## run all tests and the longest campaigns, which block nothing; SUITES=t
 long-tools: $(VENV)/.long $(VENV)/.minio $(VENV)/.proto $(VENV)/.docs  ## install what the long tests need
 
 $(VENV)/.long: $(DEV_STAMP)
-	$(PIP_INSTALL) $(PACKAGE)'[s3]' --group long-tests
+	$(PIP_INSTALL) --no-compile $(PACKAGE)'[s3]' --group long-tests
 	@touch $@
 
 # The tests of backups to s3:// URLs start MinIO, and are skipped without it.

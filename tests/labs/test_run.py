@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from labs.__main__ import main
-from labs.cli import impl
+from labs.cli import checkout, impl
 from labs.cli.plugin import seeds
 from labs.harness.edition import plain_id
 from labs.harness.realtime import run_in_real_time
@@ -369,6 +369,7 @@ def test_unusable_implementation_gets_a_one_line_error(
     (tmp_path / "unfit.py").write_text(UNFIT)
     (tmp_path / "broken.py").write_text("1 / 0\n")
     monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(checkout, "PACKAGES_DIRECTORY", ROOT)  # A wheel has no lab tests.
     chosen = ["--edition", edition] if edition else []
     monkeypatch.setattr(sys, "argv", ["labs", "run", part, "--impl", named, *chosen])
 

@@ -6,6 +6,7 @@ concurrently, in different workers or checkouts, therefore never choose the same
 releases its oldest unused blocks, or it would leave none for the others.
 """
 
+import atexit
 import fcntl
 import os
 import socket
@@ -78,6 +79,7 @@ def _take(base: int) -> bool:
         file.close()
         return False
     _ours[base] = file
+    atexit.register(file.close)
     return True
 
 
