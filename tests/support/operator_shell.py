@@ -113,10 +113,6 @@ class OperatorShell:
         """Run a node in the background, and wait until it listens or has exited."""
         (name,) = re.findall(r"data/(n\d)", line)
         job = self.begin(f"exec {line}")
-        if name in self.running():
-            assert job.wait() == 5, "the directory is in use"
-            return
-        self.nodes[name] = job
         sockets = [*self._namespace.enter, "ss", "--listening", "--tcp", "--processes"]
         wait_for(
             lambda: (
@@ -125,6 +121,11 @@ class OperatorShell:
             f"the start of {name}",
             pause=0.1,
         )
+        # A node that is stopping releases its directory before it exits, so only the outcome tells.
+        if job.has_exited() and name in self.running():
+            assert job.wait() == 5, "the directory is in use"
+        else:
+            self.nodes[name] = job
 
     def running(self) -> set[str]:
         return {name for name, job in self.nodes.items() if not job.has_exited()}
