@@ -103,7 +103,7 @@ docker-run: docker-build  ## start a cluster of three containers; stop it with `
 
 # The tests of a file run on one worker, so that tests of real processes can share a cluster.
 # tests/conftest.py assigns the files. Every worker collects all tests, so each one adds CPU time.
-test: $(DEV_STAMP)  ## run the ordinary tests (2 to 5 minutes); options: PYTEST_ARGS=tests/raft JOBS=2
+test: $(DEV_STAMP)  ## run the ordinary tests (2 to 9 minutes); options: PYTEST_ARGS=tests/raft JOBS=2
 	$(call INTERRUPT_AFTER,$(TEST_SECONDS_MAX)) $(BIN)/pytest -q -n $(JOBS) --dist loadfile $(PYTEST_ARGS)
 
 lint: $(DEV_STAMP)  ## run ruff, mypy and the import rules without changing any file

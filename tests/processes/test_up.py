@@ -12,6 +12,7 @@ import pytest
 from google.protobuf.message import Message
 
 from labrpc.grpc import kv_pb2 as kv
+from tests.support.platforms import IS_LINUX
 from tests.support.processes import (
     Cluster,
     ProgramResult,
@@ -283,7 +284,7 @@ def _check_conflicts_rejected(cluster: Cluster) -> None:
     assert "`shardkv up` is already running there" in second.err
     node = run_program("node", "--data", str(cluster.data / "n1"))
     assert node.status == 5
-    assert "in use by process " in node.err
+    assert ("in use by process " if IS_LINUX else "in use by another process") in node.err
     elsewhere = cluster.directory / "elsewhere"
     taken = run_program("up", "--data", str(elsewhere), "--base-port", str(cluster.base_port))
     assert taken.status == 5

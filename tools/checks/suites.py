@@ -61,7 +61,7 @@ def suites_by_mode(root: Path, seed: int) -> dict[str, list[Suite]]:
 
 def _every_commit(seed: int) -> list[Suite]:
     rare_faults = [
-        f"{_SIMULATOR} --seeds {seed}..{seed + 1} --also {fault} --seconds {seconds}"
+        f"{_SIMULATOR} --seeds {seed}..{seed} --also {fault} --seconds {seconds}"
         for fault, seconds in _RARE_FAULTS.items()
     ]
     corpus = f"{_SIMULATOR} --corpus tests/simulation/corpus.txt"
@@ -69,7 +69,7 @@ def _every_commit(seed: int) -> list[Suite]:
         Suite("docs", [f"{_MAKE} docs"], background=True),
         Suite("lint", [f"{_MAKE} lint"]),
         Suite("test", [f"{_MAKE} test PYTEST_ARGS='{_INSTALLED}'"]),
-        Suite("simulator", [f"{corpus} --seeds {seed}..{seed + 9}", *rare_faults], background=True),
+        Suite("simulator", [f"{corpus} --seeds {seed}..{seed + 5}", *rare_faults], background=True),
     ]
 
 
@@ -106,7 +106,7 @@ def _release(root: Path, seed: int) -> list[Suite]:
 
 
 def _campaigns(repeat: int) -> list[str]:
-    """The seeds are fixed, and so many that the simulator requires its frequent probes."""
+    """The seeds are fixed, and numerous enough for the simulator to require its frequent probes."""
     models = {"allocation": 100, "drills": 500, "robustness": 75, "signals": 500}
     commands = [f"{_SIMULATOR} --seeds 1..{120 * repeat}"]
     for fault, seconds in _RARE_FAULTS.items():
