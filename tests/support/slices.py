@@ -29,7 +29,7 @@ FLOODS = [
     for kind in (
         *("http GET /kv", "http GET /count", "http POST /delete", "http POST /txn large/"),
         *("grpc Count", "grpc DeleteRange", "grpc Transact large/", "redis keys", "redis mget"),
-        *("rpc list.page count", "rpc kv", "rpc kv.8 small/", "rpc news", "rpc keep"),
+        *("rpc list.page count", "rpc kv", "rpc kv.8 small/", "rpc news", "rpc keep.2"),
         *("index append", "index transaction"),
     )
 ]
@@ -44,7 +44,6 @@ EVERY_COMMIT = [
     "tests/simulation/test_cost.py",
     "tests/simulation/test_cluster.py::test_seed_reproduces_the_same_run_in_any_process",
     "tests/shardkv/client/scopes/test_every_method.py::test_no_call_leaves_a_trace",
-    "tests/test_manual_examples.py",
     "tests/test_slices.py",
 ]
 
@@ -71,24 +70,28 @@ OWN_SUITES = [
 """These need the whole machine or an environment of their own (`tools/checks/suites.py`)."""
 
 STEPS = {
-    "tests/": (40, 10),
+    "tests/": (60, 10),
     "tests/bench/": (0, 0),  # These need PostgreSQL and an idle machine.
     "tests/file_operations/": (120, 20),
     "tests/labrpc/": (8, 2),
-    "tests/labs/": (80, 10),
-    "tests/overload/": (100, 20),
-    "tests/processes/": (240, 4),
+    "tests/labs/": (120, 10),
+    "tests/overload/": (200, 20),
+    "tests/processes/": (360, 4),
     "tests/restarts/": (120, 10),
-    "tests/robustness/": (80, 20),
-    "tests/scorecard/": (80, 10),
+    "tests/robustness/": (120, 20),
+    "tests/scorecard/": (120, 10),
     "tests/shardctrler/": (4, 1),
-    "tests/shardkv/": (30, 10),
+    "tests/shardkv/": (50, 10),
     "tests/shardkv/cluster/": (10, 2),
     "tests/shardkv/datadir/": (10, 2),
     "tests/shardkv/records/": (10, 5),
-    "tests/simulation/": (80, 20),
+    "tests/simulation/": (160, 20),
+    "tests/test_manual_examples.py": (15, 1),
+    # One case of these takes minutes.
+    "tests/processes/test_blocking_faults.py": (0, 4),
+    "tests/shardkv/client/scopes/test_write_options.py::test_every_combination": (0, 10),
     **dict.fromkeys(EVERY_COMMIT, (1, 1)),
-    **dict.fromkeys(PROCEDURES, (240, 1)),
+    **dict.fromkeys(PROCEDURES, (360, 1)),
     **dict.fromkeys(OWN_SUITES, (0, 0)),
 }
 """The steps of the gate and of the release check. The second divides the first."""
